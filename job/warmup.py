@@ -259,6 +259,7 @@ def _warm_up_store(spec: ShardSpec) -> None:
     """Compile the checkpoint kernels by saving, merging, compacting and restoring a synthetic shard."""
     from trilith.ps.block.block import Cursor
     from trilith.ps.block.merge import merge_blocks
+    from trilith.ps.server.rollback import compared
     from trilith.ps.store.block_file import write_block
     from trilith.ps.store.compaction import compact
     from trilith.ps.store.description import describe
@@ -291,6 +292,6 @@ def _warm_up_store(spec: ShardSpec) -> None:
             )
             [restored] = restore_shards(location, manifest, [spec])
         names = [table.name for table in spec.tables]
-        restored.mark_changed({name: restored.table(name).export().fids for name in names})
         for name in names:  # a checkpoint may also remove expired rows
+            compared(restored.table(name), restored.table(name).export())
             restored.table(name).remove(np.ones(1, np.uint64))

@@ -129,6 +129,9 @@ class ShardActor:
     def save(self, term: int, after: Cursor, upto: int | None = None) -> SavedBlock:
         return self._saving.submit(self._host.save, term, after, upto).result()
 
+    def compare(self, manifest: Manifest) -> RolledBack:
+        return self._host.compare(manifest)
+
     def roll_back(
         self, term: int, manifest: Manifest, present: Manifest, generation: int, *, epoch: int
     ) -> RolledBack:

@@ -277,6 +277,12 @@ class AdmissionFilter:
             first = begin // _WORD_BITS
             self._changed[first : first + words.size] |= words
 
+    def rewind(self, earlier: AdmissionFilter) -> None:
+        """Copy the counts and clock of a filter with the same settings, and mark the counts that change."""
+        earlier.mark_different(self)
+        self.apply(earlier._taken(earlier._changed_lines()), replace=False)
+        self._changed |= earlier._changed
+
     def forget_changes(self) -> None:
         """Forget which counts have changed. Use this when replicas received the changes another way."""
         self._changed[:] = 0

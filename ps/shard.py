@@ -389,22 +389,17 @@ class Shard:
             )
         self._progress.promote(generation, at.epoch if epoch is None else epoch, follows or at)
 
-    def mark_changed(self, fids: Mapping[str, U64], *, present: Shard | None = None) -> None:
-        """Include these feature IDs, all dense variables and the admission filters in the next model update.
+    def rewind(self, earlier: Shard) -> None:
+        """Copy all trained state except the rows from `earlier`, and include it in the next model update.
 
-        Rollbacks use this. IDs without a row are sent as removals. Raises UnknownTableError.
-        present: The shard that replicas currently mirror. Only filter counts that differ from it are sent.
+        The model version and the owners of partitions are not trained state, so they do not go back.
         """
-        for name in fids:
-            self.table(name)
-        for name, changed in sorted(fids.items()):
-            self._tables[name].mark_changed(changed)
-        for name, table in self._tables.items():
-            if present is None:
-                table.admission.mark_all()
-            else:
-                table.admission.mark_different(present.table(name).admission)
+        earlier.fence(self.owners())
+        head = replace(earlier.current_header(), dense=earlier._dense.export())
+        self.adopt(replace(head, epoch=self.cursor.epoch, generation=self.cursor.generation))
         self._dense.mark_all()
+        for name, table in self._tables.items():
+            table.admission.rewind(earlier.table(name).admission)
 
     def stats(self) -> ShardStats:
         progress = self._progress

@@ -62,7 +62,7 @@ _TABLE = {
     "tls tokens tracing undecodable web_server",
     ("ps.optimizers", "ps.optimizers"): "begun_state>initial_state",
     ("ps.store", "ps.block"): "fields",
-    ("ps.store", "ps.store"): "differences>compatibility history>changed_fids upkeep>maintenance",
+    ("ps.store", "ps.store"): "differences>compatibility history>diff changed_fids>diff upkeep>maintenance",
     ("ps.table", "ps.table"): "room>capacity",
     ("serving", "base"): "process_channel",
     ("serving.kernels", "serving.exploration.kernels"): "normal",

@@ -45,7 +45,8 @@ _COMMON: dict[str, Any] = {
             min=0.001,
             metavar="SECONDS",
             help="Seconds to wait for a response. Default for a job: 20 for status, 600 for changes, "
-            "3600 for resharding and scaling. Default for a store: 60, plus 1 per MiB.",
+            "3600 for scaling. A rollback, resharding or failover is awaited while it makes progress. "
+            "Default for a store: 60, plus 1 per MiB.",
             rich_help_panel=_PANEL,
         ),
     ],

@@ -93,6 +93,7 @@ class AdminClient(Closing):
         token: The token, or a file that contains it.
         tls: If None, non-loopback targets still use TLS with the system's CAs, to protect the token.
         timeout_s: The deadline of every call. Default: 20 s for status calls, 10 minutes for changes.
+            By default, a rollback, resharding or failover is awaited while the job and its store respond.
         """
         self.target = target
         self._timeout_s = timeout_s
@@ -169,14 +170,14 @@ class AdminClient(Closing):
         """Restore a checkpoint and replay the stream from there, leaving out the ranges in `skips`."""
         ranges = {partition: ranges_message(each) for partition, each in skips.items()}
         request = pb.RollbackRequest(epoch=epoch, skips=ranges, dry_run=dry_run)
-        response = self._call(self._stub.Rollback, request, LONG_S, changes=not dry_run)
+        response = self._call(self._stub.Rollback, request, LONG_S, changes=not dry_run, grows=True)
         return report_of(RollbackReport, response)
 
     def reshard(self, shards: int, *, dry_run: bool) -> ReshardReport:
         """Change the number of shards."""
         request = pb.ReshardRequest(shards=shards, dry_run=dry_run)
         usual_s = LONG_S if dry_run else RESHARD_S
-        response = self._call(self._stub.Reshard, request, usual_s, changes=not dry_run)
+        response = self._call(self._stub.Reshard, request, usual_s, changes=not dry_run, grows=True)
         return report_of(ReshardReport, response)
 
     def scale(self, *, workers: int | None = None, replicas: int | None = None) -> ScaleReport:
@@ -188,7 +189,7 @@ class AdminClient(Closing):
     def failover(self, shard: int) -> FailoverReport:
         """Promote the shard's standby, or restore the shard from the store."""
         request = pb.FailoverRequest(shard=shard)
-        response = self._call(self._stub.Failover, request, LONG_S, changes=True)
+        response = self._call(self._stub.Failover, request, LONG_S, changes=True, grows=True)
         return report_of(FailoverReport, response)
 
     def pause(self, what: Pausable) -> None:
@@ -269,10 +270,23 @@ class AdminClient(Closing):
         usual_s: float,
         *,
         changes: bool = False,
+        grows: bool = False,
     ) -> _Response:
+        """Make a call. If its duration `grows` with the model, the job enforces the default deadlines."""
         timeout_s = usual_s if self._timeout_s is None else self._timeout_s
         try:
-            return call(request, timeout=timeout_s, metadata=self._token.metadata)
+            if not grows or self._timeout_s is not None:
+                return call(request, timeout=timeout_s, metadata=self._token.metadata)
+            pending = call.future(request, metadata=self._token.metadata)
+            while True:
+                with suppress(grpc.FutureTimeoutError):
+                    return pending.result(timeout_s)
+                status = self._call(
+                    self._stub.GetStatus, pb.GetStatusRequest(), QUICK_S, changes=changes
+                )
+                if (store := report_of(JobStatus, status).store) and store.state == "failing":
+                    why = f"the operation still waits in the job: {store.last_error}"
+                    raise AdminTimeoutError(self.target, why)
         except grpc.RpcError as error:
             failure = self._error_of(error, timeout_s, changes=changes)
         raise failure

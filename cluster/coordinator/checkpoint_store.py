@@ -13,7 +13,6 @@ from trilith.cluster.coordinator.warm_start import write_start
 from trilith.ps.block.block import Cursor
 from trilith.ps.status import StoreStatus
 from trilith.ps.store.catalog import CheckpointCatalog
-from trilith.ps.store.changed_fids import changed_between
 from trilith.ps.store.definition import Definition, write_definition
 from trilith.ps.store.description import describe
 from trilith.ps.store.lease import StoreLease
@@ -30,9 +29,7 @@ if TYPE_CHECKING:
 
     from trilith.base.clock import Clock
     from trilith.cluster.coordinator.warm_start import WarmStart
-    from trilith.ps.shard import Shard
     from trilith.ps.shard_spec import ShardSpec
-    from trilith.ps.store.changed_fids import FidsByShard
     from trilith.ps.store.manifest import Manifest, ShardChain
     from trilith.ps.store.retention import PrunePlan
     from trilith.ps.store.serving_record import ServingRecord
@@ -247,19 +244,9 @@ class CheckpointStore:
             raise NoCheckpointError(f"store {self.url} has no checkpoint yet")
         return self._newest
 
-    def restore(self, manifest: Manifest, spec: ShardSpec, shards: int) -> Shard:
-        """Load one shard of a checkpoint without writing to the store. Raises StoreError, SpecError."""
-        return self.restoring().restore(manifest, [spec], shards)[0]
-
     def reshard(self, manifest: Manifest, shards: int, at: Cursor) -> tuple[ShardChain, ...]:
         """Rewrite a checkpoint for a new shard count, and return each new shard's files."""
         return self.restoring().reshard(manifest, shards, at)
-
-    def changed_since(self, earlier: Manifest, later: Manifest, shards: int) -> FidsByShard | None:
-        """Return the feature IDs that changed between two checkpoints, by shard, or None if unknown."""
-        with self._reading:
-            manifests = self._catalog.survey().manifests.values()
-        return changed_between(self._location, manifests, earlier, later, shards)
 
     def prune(self, *, dry_run: bool) -> PrunePlan:
         """Delete checkpoints beyond the retention limits, synchronously. Raises StoreError, CorruptFileError."""

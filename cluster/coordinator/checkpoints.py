@@ -16,6 +16,7 @@ from trilith.base.errors import (
     StaleTermError,
     StoreError,
 )
+from trilith.cluster.coordinator.leaders import while_progressing
 from trilith.cluster.coordinator.operation_tracker import NO_REPORTER
 from trilith.cluster.coordinator.pace import beat_s, is_slowed
 from trilith.cluster.coordinator.stream_state import state_in
@@ -35,8 +36,8 @@ if TYPE_CHECKING:
     from trilith.ps.store.manifest import Manifest, Skips
     from trilith.worker.state import WorkerState
 
+# How long sealing and saving may go without progress.
 _SEAL_S = 10.0
-# The deadline for writing one interval's updates. It allows for a slow store.
 _SAVE_S = 120.0
 # How long a checkpoint waits for the workers to report their metrics for it.
 _COUNTED_S = 2.0
@@ -276,6 +277,8 @@ class Checkpoints:
             lambda _, one: one.instance.port.seal(job.term, epoch, now_us),
             deadline_s,
             requested,
+            # The next periodic version does not wait for a slow shard.
+            while_progressing("seal") if deadline_s >= _SEAL_S else None,
         )
         for cursor in answers.results.values():
             job.epochs.record(cursor.epoch)
@@ -294,6 +297,7 @@ class Checkpoints:
             lambda shard, one: one.instance.port.save(job.term, after[shard], upto),
             _SAVE_S,
             requested,
+            while_progressing("save"),
         )
         self._handle(answers.errors)
         if whole:

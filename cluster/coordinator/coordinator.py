@@ -240,16 +240,18 @@ class Coordinator:
         """Wait until every shard has a leader. At job start, a damaged checkpoint is replaced by an older
         one.
 
-        On timeout, raises CodeMismatchError if a shard's process was rejected, else JobBusyError. Raises
-        NoCheckpointError if no checkpoint is readable.
+        After `timeout_s` without progress, raises CodeMismatchError if a shard's process was rejected, else
+        JobBusyError. Raises NoCheckpointError if no checkpoint is readable.
         """
-        job, until_s = self.job, self.job.clock.monotonic_s() + timeout_s
+        job, left_s = self.job, self.leadership.countdown(timeout_s)
         tried: set[str] = set()
 
         def has_news() -> bool:
             return bool(self.leadership.damaged - tried) or job.lifecycle.stopped.is_set()
 
-        while not job.leaders.wait_whole(max(0.0, until_s - job.clock.monotonic_s()), has_news):
+        while not job.leaders.wait_whole(left_s(), has_news):
+            if not has_news() and (left_s() or job.leaders.is_whole):
+                continue
             damaged = set(self.leadership.damaged)
             if damaged <= tried or self._is_successor:
                 break

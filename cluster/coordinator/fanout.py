@@ -73,6 +73,7 @@ class Fanout:
         do: Callable[[K, T], R],
         deadline_s: float,
         requested: WaitReporter = NO_REPORTER,
+        extend: Callable[[T, float], float] | None = None,
     ) -> FanoutResults[K, R]:
         """Call `do(key, value)` for all entries concurrently, and collect the results and PsErrors.
 
@@ -81,6 +82,7 @@ class Fanout:
         fail immediately. This keeps a hung process from using up the threads.
 
         requested: Receives progress, and may raise OperationCancelledError.
+        extend: Given a late callee and the deadline, returns how much longer to wait for it.
         """
         answers: FanoutResults[K, R] = FanoutResults()
         futures: dict[K, Future[R]] = {}
@@ -107,18 +109,21 @@ class Fanout:
                 answers.errors[key] = _late(what, key, "the coordinator has stopped")
             else:
                 futures[key].add_done_callback(lambda _, key=key: end(key))  # type: ignore[misc]
-        with changed:
-            # concurrent.futures.wait() does not notice calls that a pool cancels as it closes.
-            left_s = deadline_s
-            try:
-                while left_s > 0 and any(of[key].is_up for key in in_flight):
+        # concurrent.futures.wait() does not notice calls that a pool cancels as it closes.
+        left_s = deadline_s
+        try:
+            while left_s > 0 and any(of[key].is_up for key in in_flight.copy()):
+                with changed:
                     if not changed.wait_for(lambda: not in_flight, min(left_s, _POLL_S)):
                         requested.waits_for(f"{_called(min(in_flight, key=str))} to {what}")
-                    left_s -= _POLL_S
-            finally:
-                late = set(in_flight)
-                with self._changing:
-                    self._overdue.update({calls[key]: futures[key] for key in late})
+                left_s -= _POLL_S
+                for key in futures:
+                    if extend and left_s <= 0 and key in in_flight and of[key].is_up:
+                        left_s = extend(of[key], deadline_s)
+        finally:
+            late = in_flight.copy()
+            with self._changing:
+                self._overdue.update({calls[key]: futures[key] for key in late})
         requested.goes_on()
         for key, future in futures.items():
             if key in late:

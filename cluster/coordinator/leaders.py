@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from trilith.ps.routing_table import Leader, RoutingTable
+from trilith.ps.server.port import Work, time_left_s
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Sequence
@@ -45,6 +46,11 @@ class ShardLeader:
     def is_up(self) -> bool:
         """Whether the process that was made shard leader is still running and has not been restarted."""
         return self.instance.process == self.process
+
+
+def while_progressing(work: Work) -> Callable[[ShardLeader | InstanceProcess, float], float]:
+    """Return an `extend` for Fanout.each(), with which the deadline counts only time without progress."""
+    return lambda one, deadline_s: time_left_s(one.instance.port, work, deadline_s)
 
 
 class Leaders:

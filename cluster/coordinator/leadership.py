@@ -20,9 +20,10 @@ from trilith.cluster.coordinator.election import Candidate, elect, has_uncommitt
 from trilith.cluster.coordinator.leaders import ShardLeader, live_processes
 from trilith.cluster.coordinator.operation_tracker import NO_REPORTER
 from trilith.ps.routing_table import Leader
+from trilith.ps.server.port import time_left_s
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
+    from collections.abc import Callable, Iterator
 
     from trilith.cluster.coordinator.context import CoordinatorContext
     from trilith.cluster.coordinator.election import Election
@@ -40,6 +41,8 @@ _MOST_RETRY_S = 1.0
 _POLL_S = 0.1
 # The maximum number of concurrent restores. Each blocks one thread.
 _AT_ONCE = 256
+# Further restores in one election do not count as progress, because they are likely to fail again.
+_MOST_RESTORES = 3
 
 
 class Leadership:
@@ -51,6 +54,7 @@ class Leadership:
         self._changed = threading.Condition()
         self._wanted: dict[int, bool] = {}  # may_keep of each running election
         self._busy = 0
+        self._restores: dict[int, tuple[ShardInstance, int]] = {}  # the last, and their number
         self._suspended = 0
         self._changes = 0
         self.sources: dict[int, str] = {}
@@ -74,6 +78,20 @@ class Leadership:
     def is_at(self, shard: int) -> bool:
         """Return whether an election is running for the shard."""
         return shard in self._wanted
+
+    def countdown(self, timeout_s: float) -> Callable[[], float]:
+        """Return a function that gives the time left until no restore has made progress for `timeout_s`."""
+        now_s = self._job.clock.monotonic_s
+        by_s = now_s() + timeout_s
+
+        def left_s() -> float:
+            nonlocal by_s
+            for instance, count in list(self._restores.values()):
+                if now_s() >= by_s and count <= _MOST_RESTORES:
+                    by_s = time_left_s(instance.port, "load", timeout_s) + now_s()
+            return max(0.0, by_s - now_s())
+
+        return left_s
 
     def look_again(self) -> None:
         """Make waiting elections retry now, because a process has started or exited."""
@@ -172,6 +190,7 @@ class Leadership:
         finally:
             with self._changed:
                 self._wanted.pop(shard, None)
+                self._restores.pop(shard, None)
 
     def _attempt(self, shard: int, avoid: str | None) -> bool:
         job = self._job
@@ -224,6 +243,7 @@ class Leadership:
         if choice.how == "restore":
             if before is not None and before.is_up:
                 _step_down(before, job.term)
+            self._restores[shard] = instance, self._restores.get(shard, (instance, 0))[1] + 1
             self.restore(instance, job.layout.specs[shard], job.shards, job.store.latest())  # 3
         generation = job.store.draw()  # 4
         status = instance.port.lead(job.term, generation, epoch=job.epochs.newest)  # 5

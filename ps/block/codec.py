@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import math
 import struct
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any
 
 import msgpack
@@ -23,12 +23,18 @@ from trilith.ps.block.block import Block, DenseDelta, FilterDelta, TableCounter,
 from trilith.ps.block.fields import Fields
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
+    from collections.abc import Callable, Iterator
 
     import numpy.typing as npt
 
+    # Returns the bytes at an offset and size.
+    Read = Callable[[int, int], bytes | memoryview]
+    Pieces = Iterator[tuple[str, TableDelta]]
+
 MAGIC = b"TLBK"
 VERSION = 2
+# Larger blocks are read from a store, and written to it, in pieces of this size.
+PIECE_BYTES = 16 << 20
 
 _PRELUDE = struct.Struct("<4sHHIQ")
 _CHECKSUM_BYTES = 16
@@ -139,9 +145,22 @@ def decode_block(data: bytes | bytearray | memoryview) -> Block:
     Raises only CorruptBlockError for invalid bytes, or ForeignBlockError for another format version.
     """
     view = memoryview(data).cast("B").toreadonly()
-    header, body = _verified(view)
+    return _decoded(lambda at, size: view[at : at + size], len(view), None)
+
+
+def decode_in_pieces(read: Read, size: int) -> tuple[Block, Pieces]:
+    """Verify a block, and return its header and an iterator that reads its rows again, removals first."""
+    skipped: list[Iterator[TableDelta]] = []
+    block = _decoded(read, size, skipped)
+    tables = zip(block.tables, skipped, strict=True)
+    return replace(block, tables={}), ((name, rows) for name, pieces in tables for rows in pieces)
+
+
+def _decoded(read: Read, size: int, skipped: list[Iterator[TableDelta]] | None) -> Block:
+    header, body_at = _verified(read, size)
+    body = _Body(read, body_at, size - _CHECKSUM_BYTES - body_at, skipped)
     try:
-        return _read_block(_unpacked(header), _Body(body))
+        return _read_block(_unpacked(header), body)
     except CorruptFileError as error:
         raise _malformed(error.fault) from error
 
@@ -155,36 +174,56 @@ def _malformed(how: str) -> CorruptBlockError:
 class _Body:
     """A bounds-checked reader for the consecutive arrays in a block's body."""
 
-    view: memoryview
+    read: Read
+    begin: int
+    size: int
+    # If this is a list, tables are not read. It receives an iterator over the pieces of each.
+    skipped: list[Iterator[TableDelta]] | None
     at: int = 0
 
     def array(self, dtype: np.dtype[Any], *shape: int) -> npt.NDArray[Any]:
-        count = math.prod(shape)
-        size = count * dtype.itemsize
-        if size > len(self.view) - self.at:
+        return self.column(dtype, n := math.prod(shape))(0, n).reshape(shape)
+
+    def column(
+        self, dtype: np.dtype[Any], n: int, *shape: int
+    ) -> Callable[[int, int], npt.NDArray[Any]]:
+        """Skip an array of n rows, and return a function that reads up to `count` rows from row `first`."""
+        at, row_bytes = self.begin + self.at, math.prod(shape) * dtype.itemsize
+        if (size := n * row_bytes) > self.size - self.at:
             raise _malformed(
-                f"an array of {size} bytes at offset {self.at} overruns the body of {len(self.view)} "
-                "bytes"
+                f"an array of {size} bytes at offset {self.at} overruns the body of {self.size} bytes"
             )
-        at, self.at = self.at, self.at + padded(size)
-        if count == 0:
-            empty = np.empty(shape, dtype=dtype)
-            empty.flags.writeable = False
-            return empty
-        return np.frombuffer(self.view, dtype=dtype, count=count, offset=at).reshape(shape)
+        self.at += padded(size)
+
+        def rows(first: int, count: int) -> npt.NDArray[Any]:
+            count = min(count, n - first)
+            data = (
+                self.read(at + first * row_bytes, count * row_bytes) if count * row_bytes else b""
+            )
+            return np.frombuffer(data, dtype).reshape(count, *shape)
+
+        return rows
 
     def finish(self) -> None:
-        if self.at != len(self.view):
+        if self.at != self.size:
             raise _malformed(
-                f"the arrays end at offset {self.at}, but the body ends at {len(self.view)}"
+                f"the arrays end at offset {self.at}, but the body ends at {self.size}"
             )
 
 
-def _verified(view: memoryview) -> tuple[memoryview, memoryview]:
-    """Verify the magic number, version, length and checksum, and return the header and body."""
-    if len(view) < _PRELUDE.size + _CHECKSUM_BYTES:
-        raise CorruptBlockError(f"block is truncated: it has only {len(view)} bytes")
-    magic, version, reserved, header_bytes, body_bytes = _PRELUDE.unpack_from(view)
+def checksums(read: Read, size: int) -> tuple[bytes, bytes]:
+    """Return the computed and the stored checksum of a block of any format version."""
+    checksum, end = xxhash.xxh3_128(), size - _CHECKSUM_BYTES
+    for at in range(0, end, PIECE_BYTES):
+        checksum.update(read(at, min(PIECE_BYTES, end - at)))
+    return checksum.digest(), bytes(read(end, _CHECKSUM_BYTES))
+
+
+def _verified(read: Read, size: int) -> tuple[bytes | memoryview, int]:
+    """Verify the magic number, version, length and checksum, and return the header and the body's offset."""
+    if size < _PRELUDE.size + _CHECKSUM_BYTES:
+        raise CorruptBlockError(f"block is truncated: it has only {size} bytes")
+    magic, version, reserved, header_bytes, body_bytes = _PRELUDE.unpack(read(0, _PRELUDE.size))
     if magic != MAGIC:
         raise CorruptBlockError(f"block begins with {magic!r}, expected {MAGIC!r}")
     if version != VERSION or reserved != 0:
@@ -194,18 +233,17 @@ def _verified(view: memoryview) -> tuple[memoryview, memoryview]:
         )
     body_at = padded(_PRELUDE.size + header_bytes)
     expected = body_at + body_bytes + _CHECKSUM_BYTES
-    if len(view) != expected:
-        raise CorruptBlockError(f"block has {len(view)} bytes, but its header declares {expected}")
-    content = view[:-_CHECKSUM_BYTES]
-    found, said = xxhash.xxh3_128_digest(content), bytes(view[-_CHECKSUM_BYTES:])
+    if size != expected:
+        raise CorruptBlockError(f"block has {size} bytes, but its header declares {expected}")
+    found, said = checksums(read, size)
     if found != said:
         raise CorruptBlockError(
-            f"block of {len(view)} bytes has checksum {found.hex()}, expected {said.hex()}"
+            f"block of {size} bytes has checksum {found.hex()}, expected {said.hex()}"
         )
-    return view[_PRELUDE.size : _PRELUDE.size + header_bytes], content[body_at:]
+    return read(_PRELUDE.size, header_bytes), body_at
 
 
-def _unpacked(header: memoryview) -> Fields:
+def _unpacked(header: bytes | memoryview) -> Fields:
     try:
         fields = msgpack.unpackb(header, use_list=True, strict_map_key=True)
     except (ValueError, TypeError, RecursionError, msgpack.UnpackException) as error:
@@ -245,13 +283,22 @@ def _read_table(entry: Fields, body: _Body) -> TableDelta:
     width = entry.integer(most=_MAX_WIDTH)
     state_width = entry.integer(most=_MAX_WIDTH)
     removed = entry.integer(most=_MAX_ROWS)
-    return TableDelta(
-        fids=body.array(_U64, rows),
-        last_seen_s=body.array(_U32, rows),
-        weights=body.array(_F32, rows, width),
-        state=body.array(_F32, rows, state_width),
-        removed=body.array(_U64, removed),
-    )
+    fids, seen_s = body.column(_U64, rows), body.column(_U32, rows)
+    weights, state = body.column(_F32, rows, width), body.column(_F32, rows, state_width)
+    gone = body.column(_U64, removed)
+
+    def piece(at: int, n: int, removals: npt.NDArray[Any]) -> TableDelta:
+        return TableDelta(fids(at, n), seen_s(at, n), weights(at, n), state(at, n), removals)
+
+    def pieces() -> Iterator[TableDelta]:
+        step = PIECE_BYTES // (12 + 4 * (width + state_width)) + 1
+        yield from (piece(0, 0, gone(at, step)) for at in range(0, removed or 1, step))
+        yield from (piece(at, step, gone(0, 0)) for at in range(0, rows, step))
+
+    if body.skipped is None:
+        return piece(0, rows, gone(0, removed))
+    body.skipped.append(pieces())
+    return piece(0, 0, gone(0, 0))
 
 
 def _read_dense(entry: Fields, body: _Body) -> DenseDelta:

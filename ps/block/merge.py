@@ -182,7 +182,7 @@ def merge_blocks(blocks: Sequence[Block]) -> Block:
     header = fold(None, first)
     if len(blocks) == 1:
         return first
-    sets: dict[str, ChangeSet] = {}
+    changes: dict[str, list[TableDelta]] = {}
     for block in blocks:
         if block is not first:
             header = fold(header, block)
@@ -192,20 +192,23 @@ def merge_blocks(blocks: Sequence[Block]) -> Block:
                 "write them separately"
             )
         for name, change in block.tables.items():
-            if name not in sets:
-                sets[name] = ChangeSet(change.weights.shape[1], change.state.shape[1])
-            sets[name].absorb(change)
-    tables = {name: changes.merged() for name, changes in sorted(sets.items())}
-    for change in tables.values():
-        for array in (
-            change.fids,
-            change.last_seen_s,
-            change.weights,
-            change.state,
-            change.removed,
-        ):
-            array.setflags(write=False)
+            changes.setdefault(name, []).append(change)
+    tables = {name: _merged_rows(parts) for name, parts in sorted(changes.items())}
     return replace(header, after=first.follows, tables=tables)
+
+
+def _merged_rows(parts: Sequence[TableDelta]) -> TableDelta:
+    filled = [one for one in parts if one.fids.size or one.removed.size]
+    if len(filled) == 1 and filled[0].fids.size + filled[0].removed.size > _FIRST_ENTRIES:
+        # Do not copy a large update among empty ones, such as a rollback.
+        return filled[0]
+    changes = ChangeSet(parts[0].weights.shape[1], parts[0].state.shape[1])
+    for part in parts:
+        changes.absorb(part)
+    rows = changes.merged()
+    for array in (rows.fids, rows.last_seen_s, rows.weights, rows.state, rows.removed):
+        array.setflags(write=False)
+    return rows
 
 
 def combined_header(

@@ -59,6 +59,7 @@ class ShardServerLimits:
     """Limits on the blocks of changes that a shard server buffers for lagging readers and for checkpoints.
 
     has_readers, has_store: If False, no blocks are kept for that purpose.
+    rollback_bytes: A rollback up to this size is published as a block, however small the shard is.
     """
 
     log_bytes: int = 256 << 20
@@ -67,6 +68,7 @@ class ShardServerLimits:
     unsaved_blocks: int = 64
     has_readers: bool = True
     has_store: bool = True
+    rollback_bytes: int = 64 << 20
 
 
 class ConcurrentShard:
@@ -75,7 +77,15 @@ class ConcurrentShard:
     It takes ownership of `shard`. `where` names the process in error messages.
     """
 
-    def __init__(self, where: str, shard: Shard, shards: int, limits: ShardServerLimits) -> None:
+    def __init__(
+        self,
+        where: str,
+        shard: Shard,
+        shards: int,
+        limits: ShardServerLimits,
+        on_gathered: Callable[[], None] = lambda: None,
+    ) -> None:
+        self._on_gathered = on_gathered
         self.spec = shard.spec
         self.shards = shards
         self.log = BlockLog(limits.log_bytes, limits.log_blocks)
@@ -310,33 +320,35 @@ class ConcurrentShard:
         self._is_leading = False
         self.log.close()
 
-    def roll_back(
-        self,
-        restored: Shard,
-        changed: Mapping[str, U64],
-        generation: int,
-        epoch: int,
-        positions: Positions,
-    ) -> None:
-        """Replace the shard with the earlier state `restored`, and publish the difference as the next update.
+    def state_at(self, positions: Positions) -> object:
+        """Return a value that changes with the rows. Raises SpecError unless at the offsets `positions`."""
+        with self._lock:
+            self._check_at(positions)
+            return _state(self._shard)
 
-        changed: The feature IDs that may differ between the two states.
-        Raises SpecError, and changes nothing, unless the shard is at the stream offsets `positions` and
+    def roll_back(
+        self, earlier: Shard, write: Callable[[], None], generation: int, epoch: int, state: object
+    ) -> None:
+        """Return to the state `earlier`, whose rows `write` copies, and publish it as the next update.
+
+        Raises SpecError, and changes nothing, unless the shard is still at `state` (see state_at()) and
         `generation` is higher than its current fencing token.
         """
         with self._sealing:
             self._finish()
             with self._lock:
-                present = self._shard
-                self._check_at(positions)
+                shard = self._shard
+                if _state(shard) != state:
+                    raise SpecError(f"{self._where} changed during the rollback; try again")
                 self._must_rise_to(generation)
-                restored.mark_changed(changed, present=present)
-                # Partition ownership is not trained state, so it is not rolled back.
-                restored.fence({**present.owners(), _ROLLBACK: generation})
+                # After an error below, this copy neither publishes nor can be elected.
+                self._is_leading, self._has_led = False, True
+                shard.fence({_ROLLBACK: generation})
+                shard.rewind(earlier)
+                write()
                 self._requested_epoch = epoch
-                epoch = max(epoch, present.cursor.epoch)
-                restored.promote(generation, epoch=epoch, follows=self.uncommitted.end)
-                self._shard = restored
+                epoch = max(epoch, shard.cursor.epoch)
+                shard.promote(generation, epoch=epoch, follows=self.uncommitted.end)
                 self._aligner = SharedAligner()
                 self._is_leading = self._has_led = True
 
@@ -374,6 +386,7 @@ class ConcurrentShard:
                     self._hand_on(self._gathered, self._cut_rows)
                     self._gathered = None
                     return
+            self._on_gathered()
 
     def _hand_on(self, block: Block, rows: dict[str, int]) -> None:
         if self.uncommitted.end != block.cursor:
@@ -411,6 +424,10 @@ class ConcurrentShard:
 
 def _rows(shard: Shard) -> dict[str, int]:
     return {table.name: len(shard.table(table.name)) for table in shard.spec.tables}
+
+
+def _state(shard: Shard) -> object:
+    return shard.cursor.generation, shard.positions(), _rows(shard)
 
 
 def _poll(shard: Shard, aligner: SharedAligner) -> RecentShardStatus:

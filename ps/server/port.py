@@ -5,6 +5,8 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Literal, Protocol
 
+from trilith.base.errors import ShardUnavailableError
+
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
@@ -17,6 +19,10 @@ if TYPE_CHECKING:
 
 # "empty" holds no shard, "following" is a standby that replicates the leader, and "leading" accepts pushes.
 Role = Literal["empty", "following", "leading"]
+# The kinds of work whose duration grows with the shard, and how long loading may go without progress. That
+# time includes the compilation of kernels.
+Work = Literal["load", "seal", "save"]
+LOAD_S = 600.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -28,6 +34,7 @@ class ShardServerStatus:
     cursor: The shard's newest model version and its leadership number (fencing token).
     last_error: The reason that a standby cannot replicate its leader.
     rolled_back_at: The leadership number of the latest rollback, or 0.
+    idle_s: The time since the process last completed a piece of each kind of work.
     """
 
     process: str
@@ -43,6 +50,7 @@ class ShardServerStatus:
     status: ShardStatus | None = None
     last_error: str | None = None
     rolled_back_at: int = 0
+    idle_s: Mapping[Work, float] = field(default_factory=dict, compare=False)
 
 
 @dataclass(frozen=True, slots=True)
@@ -61,10 +69,11 @@ class SavedBlock:
 
 @dataclass(frozen=True, slots=True)
 class RolledBack:
-    """The number of rows that a rollback changed and removed in one shard."""
+    """The rows that a rollback changes and removes in one shard, and whether they exceed one update."""
 
     rows_changed: int
     rows_removed: int
+    is_too_large: bool = False
 
 
 class ShardPort(Protocol):
@@ -83,8 +92,7 @@ class ShardPort(Protocol):
     ) -> ShardServerStatus:
         """Load the shard from a checkpoint, or initialize it if `manifest` is None. Raises StoreError.
 
-        Any shard already in memory is dropped after loading. The server is not the leader until lead() is
-        called.
+        Any shard already in memory is dropped first. The server is not the leader until lead() is called.
         """
         ...
 
@@ -137,6 +145,10 @@ class ShardPort(Protocol):
         """
         ...
 
+    def compare(self, manifest: Manifest) -> RolledBack:
+        """Count the rows that a rollback would change, while training continues. Raises StoreError."""
+        ...
+
     def roll_back(
         self,
         term: int,
@@ -148,6 +160,7 @@ class ShardPort(Protocol):
     ) -> RolledBack:
         """Roll back to the checkpoint `manifest`, and publish the difference as a normal model update.
 
+        Nothing changes if the result `is_too_large`.
         present: The newest checkpoint, which must match the shard's state. Raises StoreError or SpecError.
         """
         ...
@@ -173,3 +186,11 @@ class ShardPort(Protocol):
     def digest(self) -> str:
         """Return a hash of the shard's state."""
         ...
+
+
+def time_left_s(port: ShardPort, work: Work, deadline_s: float) -> float:
+    """Return the time until a server's work has made no progress for `deadline_s`. It may be negative."""
+    try:
+        return deadline_s - port.hello().idle_s.get(work, deadline_s)
+    except ShardUnavailableError:
+        return 0.0

@@ -34,7 +34,7 @@ class Replication:
     held: The shard to continue with, or None to build a new one.
     replaces: Whether the server holds a shard that may still be promoted. If so, a new shard is installed
         only after it is known to match the leader.
-    install: Installs a new shard, and returns False if it is no longer wanted.
+    install: Installs a new shard or drops the old one, and returns False if it is no longer wanted.
     """
 
     def __init__(
@@ -43,7 +43,7 @@ class Replication:
         held: ConcurrentShard | None,
         connect: Callable[[], BlockSource],
         bootstrap: StandbyBootstrap,
-        install: Callable[[Replication, ConcurrentShard], bool],
+        install: Callable[[Replication, ConcurrentShard | None], bool],
         *,
         replaces: bool,
     ) -> None:
@@ -108,7 +108,7 @@ class Replication:
                 held.follow(block, lambda: self.goes_on)
         except (BlockGapError, ForeignBlockError) as error:
             logger.info("rebuilding the standby: %s", error)
-            self._begin(feed)
+            self._begun = self._held = None
             return
         self._attempts = 0
         if held is self._begun:
@@ -137,7 +137,7 @@ class Replication:
         held = None
         if self._attempts % 2 == 0:
             try:
-                held = self._bootstrap.from_store()
+                held = self._bootstrap.from_store(lambda: self._take(None))
             except PsError as error:
                 logger.info(
                     "cannot start the standby from the store, using the leader's base snapshot: %s",
@@ -153,10 +153,10 @@ class Replication:
         else:
             self._take(held)
 
-    def _take(self, held: ConcurrentShard) -> None:
+    def _take(self, held: ConcurrentShard | None) -> None:
         self._begun = None
         if self._install(self, held):
-            self._held, self._replaces = held, True
+            self._held, self._replaces = held, held is not None
 
     def _connected(self) -> BlockSource:
         with self._feeding:

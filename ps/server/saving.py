@@ -11,7 +11,7 @@ from trilith.ps.server.uncommitted import SealedBlock
 from trilith.ps.store.block_file import write_block
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Callable, Sequence
 
     from trilith.ps.block.block import Block, Cursor
     from trilith.ps.server.uncommitted import UncommittedBlocks
@@ -19,7 +19,11 @@ if TYPE_CHECKING:
 
 
 def save(
-    location: Location, uncommitted: UncommittedBlocks, after: Cursor, upto: int | None = None
+    location: Location,
+    uncommitted: UncommittedBlocks,
+    after: Cursor,
+    upto: int | None,
+    on_progress: Callable[[], None],
 ) -> SavedBlock:
     """Save a shard's changes between the last checkpoint (`after`) and model version `upto` as one file.
 
@@ -39,7 +43,7 @@ def save(
     merged = SealedBlock(merge_blocks([one.block for one in blocks]), blocks[-1].rows)  # 3
     if is_quiet(before.block, [one.block for one in blocks]):
         return SavedBlock(merged.head, 0, merged.rows, quiet=True)
-    n_bytes = write_block(location, merged.block)  # 4
+    n_bytes = write_block(location, merged.block, on_progress)  # 4
     return SavedBlock(merged.head, n_bytes, merged.rows)
 
 

@@ -1,27 +1,23 @@
-"""Restore a shard from checkpoints, and find the feature IDs that changed between two checkpoints."""
+"""Restore a shard from the checkpoint store."""
 
 from __future__ import annotations
 
 import logging
-from dataclasses import replace
 from typing import TYPE_CHECKING
-
-import numpy as np
 
 from trilith.base.errors import NoCheckpointError
 from trilith.ps.shard import Shard
 from trilith.ps.store.catalog import CheckpointCatalog
-from trilith.ps.store.changed_fids import all_fids, changed_between
 from trilith.ps.store.resume import Restorer
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping
+    from collections.abc import Callable
 
-    from trilith.base.arrays import U64
     from trilith.ps.block.block import Cursor
     from trilith.ps.shard import ShardSpec
     from trilith.ps.store.location import Location
     from trilith.ps.store.manifest import Manifest, ShardChain
+    from trilith.ps.store.restore import RowFilter
 
 logger = logging.getLogger(__name__)
 
@@ -30,7 +26,12 @@ _MEMORY_BYTES = 64 << 20
 
 
 def restored_shard(
-    store: Callable[[], Location], manifest: Manifest | None, spec: ShardSpec, shards: int
+    store: Callable[[], Location],
+    manifest: Manifest | None,
+    spec: ShardSpec,
+    shards: int,
+    row_filter: RowFilter | None = None,
+    on_progress: Callable[[], None] = lambda: None,
 ) -> Shard:
     """Restore one shard from a checkpoint, bypassing corrupt files, or initialize it if there is none.
 
@@ -40,7 +41,7 @@ def restored_shard(
         return Shard(spec)
     location = store()
     restoring = Restorer(location, CheckpointCatalog(location), _notify, _MEMORY_BYTES)
-    [shard] = restoring.restore(manifest, [spec], shards)
+    [shard] = restoring.restore(manifest, [spec], shards, row_filter, on_progress)
     return shard
 
 
@@ -61,42 +62,6 @@ def cursor_of(manifest: Manifest | None, shard: int, shards: int) -> Cursor | No
     if manifest is None or len(manifest.shards) != shards:
         return None
     return chain_of(manifest, shard).cursor
-
-
-def changed_in(
-    location: Location,
-    earlier: Manifest,
-    later: Manifest,
-    restored: Shard,
-    present: Callable[[], Shard],
-) -> dict[str, U64]:
-    """Return the feature IDs whose rows may differ between two checkpoints of a shard, as uint64[n] by table.
-
-    restored: The shard at checkpoint `earlier`.
-    present: Returns the shard at checkpoint `later`. It is called only if the incremental updates in between
-        were deleted, in which case all IDs are returned. Raises StoreError.
-    """
-    number, shards = restored.spec.shard, len(earlier.shards)
-    if shards == len(later.shards):
-        manifests = CheckpointCatalog(location).survey().manifests.values()
-        # Rows stay on their shard unless the job is resharded, which breaks the chain.
-        own = [_of_one(one, number) for one in manifests if len(one.shards) == shards]
-        changed = changed_between(
-            location, own, _of_one(earlier, number), _of_one(later, number), shards
-        )
-        if changed is not None:
-            return changed[number]
-    return all_fids([present()], [restored])[0]
-
-
-def count_changed(restored: Shard, changed: Mapping[str, U64]) -> tuple[int, int]:
-    """Return how many of the changed feature IDs have a row in the restored shard, and how many do not."""
-    here = sum(int(np.count_nonzero(restored.table(n).contains(f))) for n, f in changed.items())
-    return here, sum(fids.size for fids in changed.values()) - here
-
-
-def _of_one(manifest: Manifest, shard: int) -> Manifest:
-    return replace(manifest, shards=(chain_of(manifest, shard),))
 
 
 def _notify(message: str) -> None:

@@ -6,6 +6,7 @@ import os
 import threading
 import uuid
 from dataclasses import replace
+from functools import partial
 from typing import TYPE_CHECKING
 
 import numpy as np
@@ -19,15 +20,10 @@ from trilith.ps.server.concurrent_shard import ConcurrentShard, ShardServerLimit
 from trilith.ps.server.fair_lock import FairLock
 from trilith.ps.server.port import RolledBack, ShardServerStatus
 from trilith.ps.server.replication import Replication
+from trilith.ps.server.rollback import Comparison
 from trilith.ps.server.saving import save
 from trilith.ps.server.shard_access import ShardAccess
-from trilith.ps.server.shard_restore import (
-    chain_of,
-    changed_in,
-    count_changed,
-    cursor_of,
-    restored_shard,
-)
+from trilith.ps.server.shard_restore import chain_of, cursor_of, restored_shard
 from trilith.ps.server.standby_bootstrap import StandbyBootstrap
 from trilith.ps.server.warmup import warm_up
 from trilith.ps.store.opening import StoreOnDemand
@@ -35,16 +31,16 @@ from trilith.ps.store.opening import StoreOnDemand
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
 
-    from trilith.base.arrays import U64
     from trilith.base.clock import Clock
     from trilith.ps.block.block import Cursor
     from trilith.ps.net.feed_source import BlockSource
     from trilith.ps.row_order import RowOrder
-    from trilith.ps.server.port import Role, SavedBlock
+    from trilith.ps.server.port import Role, SavedBlock, Work
     from trilith.ps.shard import Shard, ShardSpec
     from trilith.ps.status import InspectedRow, InspectedSlot, TableStatus
     from trilith.ps.store.location import Location
     from trilith.ps.store.manifest import Manifest
+    from trilith.ps.store.restore import RowFilter
 
     # Connects to a data service, given its address, the shard and the number of shards.
     Connect = Callable[[str, int, int], BlockSource]
@@ -90,11 +86,13 @@ class ShardServer(ShardAccess):
         self._followed: tuple[str, ShardSpec, int] | None = None
         self._rolled_back: tuple[int, RolledBack] | None = None
         self._requested_to_seal_s = clock.monotonic_s()
+        self._worked_s: dict[Work, float] = {}
 
     def hello(self) -> ShardServerStatus:
         with self._changing:
             held, following = self._held, self._replication
         poll = None if held is None else held.poll()
+        now_s = self._clock.monotonic_s()
         return ShardServerStatus(
             process=self.process,
             node=self._node,
@@ -109,6 +107,7 @@ class ShardServer(ShardAccess):
             status=None if poll is None else poll.status,
             last_error=None if following is None else following.last_error,
             rolled_back_at=0 if poll is None else poll.rolled_back_at,
+            idle_s={work: now_s - at_s for work, at_s in self._worked_s.copy().items()},
         )
 
     def restore(
@@ -119,10 +118,13 @@ class ShardServer(ShardAccess):
         with self._ruling:
             self._obey(term)
             self._prepare(spec)
-            held = self._hold(restored_shard(self._store, manifest, spec, shards), shards)
             with self._changing:
                 self._must_obey(term)
                 self._stop_following()
+                self._replace(None)
+            held = self._hold(self._restored(manifest, spec, shards), shards)
+            with self._changing:
+                self._must_obey(term)
                 self._replace(held)
         trim_heap()  # release the memory used for loading
         return self.hello()
@@ -138,7 +140,7 @@ class ShardServer(ShardAccess):
         4. Replicate the leader, into this server's existing copy of the shard or into a new copy.
 
         A former leader starts a new copy, because its old copy has changes that were never published. The old
-        copy can still be promoted until the new copy has caught up.
+        copy is dropped first if there is a checkpoint, and otherwise stays until the new one has caught up.
         """
         self.step_down(term)  # 1
         with self._ruling, self._changing:
@@ -165,10 +167,10 @@ class ShardServer(ShardAccess):
         self._obey(term)
         with self._ruling:
             self._obey(term)  # 1
-            held = self._must_hold("lead")
+            self._must_hold("lead")
             with self._changing:
                 self._stop_following()  # 2
-            held.lead(generation, epoch, follows)  # 3
+            self._must_hold("lead").lead(generation, epoch, follows)  # 3
         return self.hello()
 
     def step_down(self, term: int) -> ShardServerStatus:
@@ -206,18 +208,18 @@ class ShardServer(ShardAccess):
         self._obey(term)
         held = self._holding("saving a block")
         with held.saving:
-            return save(self._store(), held.uncommitted, after, upto)
+            return save(self._store(), held.uncommitted, after, upto, self._progress("save"))
 
     def roll_back(
         self, term: int, manifest: Manifest, present: Manifest, generation: int, *, epoch: int
     ) -> RolledBack:
-        """Roll back to an earlier checkpoint (see ShardPort.roll_back). This needs twice the shard's memory.
+        """Roll back to an earlier checkpoint (see ShardPort.roll_back).
 
-        1. Restore the earlier state alongside the current one, which stays readable.
-        2. Find every feature ID that has changed since that checkpoint.
-        3. If the shard still matches checkpoint `present`, switch to the earlier state and mark those IDs.
+        1. Compare the checkpoint with the shard, which must match checkpoint `present` and stays readable.
+        2. Load the checkpoint's rows that differ.
+        3. Write them into the shard, and remove the newer rows.
 
-        Nothing changes before step 3. The next seal() publishes the marked IDs to the replicas.
+        Nothing changes before step 3. The next seal() publishes the changes to the replicas.
         """
         self._obey(term)
         with self._ruling:
@@ -225,17 +227,27 @@ class ShardServer(ShardAccess):
             held = self._must_hold("roll back")
             if self._rolled_back is not None and self._rolled_back[0] == generation:
                 return self._rolled_back[1]
-            restored = restored_shard(self._store, manifest, held.spec, held.shards)  # 1
-            changed = self._changed(held, manifest, present, restored)  # 2
-            here, missing = count_changed(restored, changed)
+            state = held.state_at(chain_of(present, held.number).positions)
+            found = Comparison(held, partial(self._restored, manifest, held.spec, held.shards))  # 1
+            result = found.summary(self._limits.rollback_bytes)
+            # The coordinator cannot write a base snapshot from a shard without files.
+            if result.is_too_large and all(chain.cursor.epoch for chain in manifest.shards):
+                return result
+            earlier, result = found.earlier(), replace(result, is_too_large=False)  # 2
             with self._changing:
                 self._must_obey(term)
                 self._stop_following()
-            positions = chain_of(present, held.number).positions
-            held.roll_back(restored, changed, generation, epoch, positions)  # 3
-            self._rolled_back = (generation, RolledBack(here, missing))
-        trim_heap()  # release the memory used for loading
-        return RolledBack(here, missing)
+            trim_heap()  # release the memory used for loading
+            write = partial(found.apply, earlier, self._progress("load"))
+            held.roll_back(earlier, write, generation, epoch, state)  # 3
+            self._rolled_back = (generation, result)
+        return result
+
+    def compare(self, manifest: Manifest) -> RolledBack:
+        held = self._holding("a rollback preview")
+        found = Comparison(held, partial(self._restored, manifest, held.spec, held.shards))
+        trim_heap()
+        return found.summary(self._limits.rollback_bytes)
 
     def tables(self) -> list[TableStatus]:
         return self._holding("its tables").look(lambda shard: inspection.table_statuses([shard]))
@@ -304,7 +316,7 @@ class ShardServer(ShardAccess):
         )
         self._replication.start()
 
-    def _install(self, following: Replication, held: ConcurrentShard) -> bool:
+    def _install(self, following: Replication, held: ConcurrentShard | None) -> bool:
         with self._changing:
             if self._replication is not following or not following.goes_on:
                 return False
@@ -316,22 +328,22 @@ class ShardServer(ShardAccess):
             self._replication.end()
         self._replication = self._followed = None
 
-    def _replace(self, held: ConcurrentShard) -> None:
+    def _replace(self, held: ConcurrentShard | None) -> None:
         before, self._held = self._held, held
         self._rolled_back = None
         if before is not None:
             before.close()
 
     def _hold(self, shard: Shard, shards: int) -> ConcurrentShard:
-        return ConcurrentShard(self._instance, shard, shards, self._limits)
+        return ConcurrentShard(self._instance, shard, shards, self._limits, self._progress("seal"))
 
-    def _changed(
-        self, held: ConcurrentShard, manifest: Manifest, present: Manifest, restored: Shard
-    ) -> dict[str, U64]:
-        # Reading without the lock is safe, because step 3 fails if anything was pushed meanwhile.
-        return changed_in(
-            self._store(), manifest, present, restored, lambda: held.look(lambda shard: shard)
-        )
+    def _restored(
+        self, manifest: Manifest | None, spec: ShardSpec, shards: int, rows: RowFilter | None = None
+    ) -> Shard:
+        return restored_shard(self._store, manifest, spec, shards, rows, self._progress("load"))
+
+    def _progress(self, work: Work) -> Callable[[], None]:
+        return lambda: self._worked_s.update({work: self._clock.monotonic_s()})
 
     def _must_hold(self, to: str) -> ConcurrentShard:
         if self._held is None:

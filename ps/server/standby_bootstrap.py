@@ -46,11 +46,13 @@ class StandbyBootstrap:
         self._manifest = manifest
         self._newest = newest
 
-    def from_store(self) -> ConcurrentShard:
-        """Compile the shard's kernels, then restore it from a checkpoint."""
+    def from_store(self, release: Callable[[], None]) -> ConcurrentShard:
+        """Compile the shard's kernels, then restore it from a checkpoint, after `release` frees the old copy."""
         self._prepare(self._spec)
         manifest = newest_manifest(self._store(), self._shards) if self._newest else self._manifest
         self._newest = True
+        if manifest is not None:
+            release()
         shard = restored_shard(self._store, manifest, self._spec, self._shards)
         return self._hold(shard, self._shards)
 

@@ -12,6 +12,7 @@ from trilith.ps.block.merge import merge_blocks
 from trilith.ps.delay import warm_up_compensation
 from trilith.ps.messages import WITH_STATE, Push, RowGradients, StateUpdate
 from trilith.ps.optimizers.spec import SampleMerger
+from trilith.ps.server.rollback import compared
 from trilith.ps.shard import Shard
 from trilith.ps.stream import Span
 
@@ -47,7 +48,9 @@ def _warm_up(spec: ShardSpec) -> None:
     warm_up_compensation()
     late.apply(leader.export(sealed_us=0))
     late.expire(now_s=0, budget_rows=1)
-    late.mark_changed(fids, present=standby)
+    for name, rows in blocks[0].tables.items():
+        compared(late.table(name), rows)
+        late.table(name).remove(rows.fids[late.table(name).contains(rows.fids)])
 
 
 def synthetic_fids(table: TableSpec) -> U64:

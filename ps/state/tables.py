@@ -124,7 +124,7 @@ class StateTables:
         """Remove the per-ID state, such as ID names, of embeddings removed since the last model version."""
         for name, slots in self._embeddings.items():
             if slots and (gone := self._tables[name].removed_fids()).size:
-                gone = np.unique(gone[~self._has_embedding(gone)])
+                gone = np.sort(gone[~self._has_embedding(gone)])  # np.unique() would hold the GIL
                 for table in self._attached.values():
                     table.remove(gone)
 

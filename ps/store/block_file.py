@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
+from contextlib import contextmanager
+from dataclasses import replace
 from typing import TYPE_CHECKING
-
-import xxhash
 
 from trilith.base.errors import (
     CorruptBlockError,
@@ -12,18 +12,26 @@ from trilith.base.errors import (
     ForeignBlockError,
     ForeignFileError,
 )
-from trilith.ps.block.codec import VERSION, decode_block, encoded_parts
+from trilith.ps.block.codec import (
+    PIECE_BYTES,
+    VERSION,
+    checksums,
+    decode_block,
+    decode_in_pieces,
+    encoded_parts,
+)
+from trilith.ps.store.base_reader import FileRanges
 from trilith.ps.store.names import block_name
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
+    from collections.abc import Callable, Iterator
 
     from trilith.ps.block.block import Block, Cursor
+    from trilith.ps.block.codec import Pieces, Read
     from trilith.ps.store.location import Location
 
 
-# These are the same in every format version (see ps.block.codec).
-_CHECKSUM_BYTES = 16
+# This is the same in every format version (see ps.block.codec).
 _VERSION_AT = 4
 
 
@@ -34,27 +42,52 @@ def read_block(location: Location, shard: int, at: Cursor, model: str | None = N
     format version, ForeignBlockError if `model` is given and differs, FileMissingError or
     StoreUnavailableError.
     """
-    return read_block_sized(location, shard, at, model)[0]
-
-
-def read_block_sized(
-    location: Location, shard: int, at: Cursor, model: str | None = None
-) -> tuple[Block, int]:
-    """Read a shard's incremental update like read_block(), and also return the file size in bytes."""
-    name = block_name(shard, at)
-    data = location.read(name)
-    try:
+    data = memoryview(location.read(name := block_name(shard, at)))
+    with _file_errors(name, lambda offset, size: data[offset : offset + size], len(data)):
         block = decode_block(data)
+    return _checked(block, shard, at, model)
+
+
+def read_in_pieces(
+    location: Location, shard: int, at: Cursor, on_read: Callable[[int], None]
+) -> tuple[Block, Pieces]:
+    """Return a verified block's header, and an iterator over its rows. Raises the errors of read_block().
+
+    on_read: Called with the number of bytes at each read. Large files are read twice, and count half.
+    """
+    file = FileRanges(location, block_name(shard, at))
+    if file.size_bytes <= PIECE_BYTES:
+        block = read_block(location, shard, at)
+        on_read(file.size_bytes)
+        return replace(block, tables={}), iter(block.tables.items())
+
+    def read(offset: int, size: int) -> bytes:
+        on_read(size // 2)
+        return file.read(offset, size)
+
+    with _file_errors(file.name, read, file.size_bytes):
+        head, pieces = decode_in_pieces(read, file.size_bytes)
+    return _checked(head, shard, at, None), pieces
+
+
+@contextmanager
+def _file_errors(name: str, read: Read, size: int) -> Iterator[None]:
+    try:
+        yield
     except CorruptBlockError as error:
         raise CorruptFileError(name, str(error)) from error
     except ForeignBlockError as error:
         # The checksum distinguishes another version from a damaged version number.
-        if xxhash.xxh3_128_digest(data[:-_CHECKSUM_BYTES]) != data[-_CHECKSUM_BYTES:]:
+        if len({*checksums(read, size)}) > 1:
             raise CorruptFileError(
                 name, "the file is corrupt: it does not match its checksum"
             ) from error
-        version = int.from_bytes(data[_VERSION_AT : _VERSION_AT + 2], "little")
+        version = int.from_bytes(read(_VERSION_AT, 2), "little")
         raise ForeignFileError(name, version, VERSION) from error
+
+
+def _checked(block: Block, shard: int, at: Cursor, model: str | None) -> Block:
+    name = block_name(shard, at)
     if (block.shard, block.cursor, block.base) != (shard, at, False):
         raise CorruptFileError(
             name,
@@ -66,10 +99,12 @@ def read_block_sized(
         raise ForeignBlockError(
             f"checkpoint file {name} belongs to model {block.model}, not {model}"
         )
-    return block, len(data)
+    return block
 
 
-def write_block(location: Location, block: Block) -> int:
+def write_block(
+    location: Location, block: Block, on_progress: Callable[[], None] = lambda: None
+) -> int:
     """Write a shard's incremental update (block) to its file, and return the file size in bytes.
 
     Raises ShapeError or StoreUnavailableError, in which case no file appears.
@@ -80,7 +115,9 @@ def write_block(location: Location, block: Block) -> int:
         nonlocal written
         for part in encoded_parts(block):
             written += len(part)
-            yield part
+            for at in range(0, len(part), PIECE_BYTES):
+                yield part[at : at + PIECE_BYTES]
+                on_progress()
 
     location.write(block_name(block.shard, block.cursor), counted())
     return written

@@ -10,14 +10,15 @@ from trilith.ps.block.block import TableDelta
 from trilith.ps.block.header import fold_onto_base
 from trilith.ps.dense_slices import join_deltas
 from trilith.ps.store.base_reader import BaseReader
-from trilith.ps.store.block_file import read_block_sized
+from trilith.ps.store.block_file import read_block, read_in_pieces
 from trilith.ps.store.names import block_name
 from trilith.ps.store.rows import BUCKETS, BucketRange, bucket_ranges, in_buckets, newest
 
 if TYPE_CHECKING:
-    from collections.abc import Collection, Iterator
+    from collections.abc import Callable, Collection, Iterator
 
     from trilith.ps.block.block import Block, Cursor, DenseDelta
+    from trilith.ps.block.codec import Pieces
     from trilith.ps.store.location import Location
     from trilith.ps.store.manifest import Manifest, ShardChain
 
@@ -42,28 +43,29 @@ class ChainReader:
 
     def blocks(self) -> Iterator[Block]:
         """Yield the shard's incremental updates in order, reading and verifying each on demand."""
-        return (block for block, _ in self.sized_blocks())
+        for number, at in enumerate(self.chain.blocks):
+            yield self._checked(read_block(self._location, self.chain.shard, at), number)
 
-    def sized_blocks(self) -> Iterator[tuple[Block, int]]:
-        """Yield the shard's incremental updates, each with its file size in bytes."""
-        cursor = self.chain.base
-        for at in self.chain.blocks:
-            block, size_bytes = read_block_sized(self._location, self.chain.shard, at)
-            name = block_name(self.chain.shard, at)
-            self._check_model(name, at, block.model)
-            if block.follows != cursor and (cursor is not None or block.follows.epoch != 0):
-                raise CorruptFileError(
-                    name,
-                    f"follows epoch {block.follows.epoch} of generation {block.follows.generation}, but "
-                    "is listed after "
-                    + (
-                        f"epoch {cursor.epoch} of generation {cursor.generation}"
-                        if cursor
-                        else "nothing"
-                    ),
-                )
-            cursor = at
-            yield block, size_bytes
+    def pieces(
+        self, on_read: Callable[[int], None] = lambda _: None
+    ) -> Iterator[tuple[Block, Pieces]]:
+        """Yield each incremental update as a header and pieces of rows. See read_in_pieces()."""
+        for number, at in enumerate(self.chain.blocks):
+            head, pieces = read_in_pieces(self._location, self.chain.shard, at, on_read)
+            yield self._checked(head, number), pieces
+
+    def _checked(self, block: Block, number: int) -> Block:
+        cursor = self.chain.blocks[number - 1] if number else self.chain.base
+        name = block_name(self.chain.shard, block.cursor)
+        self._check_model(name, block.cursor, block.model)
+        if block.follows != cursor and (cursor is not None or block.follows.epoch != 0):
+            before = cursor and f"epoch {cursor.epoch} of generation {cursor.generation}"
+            raise CorruptFileError(
+                name,
+                f"follows epoch {block.follows.epoch} of generation {block.follows.generation}, but "
+                f"is listed after {before or 'nothing'}",
+            )
+        return block
 
     def _check_model(self, name: str, at: Cursor, model: str) -> None:
         known = self._models.setdefault(at.generation, model)
@@ -84,7 +86,7 @@ class ChainReader:
     def header(self) -> Block | None:
         """Read all of the shard's files and return their merged header, or None if there are no files."""
         header = None if self.base is None else self.base.header
-        for block in self.blocks():
+        for block, _ in self.pieces():
             header = fold_onto_base(header, block)
         return header
 
@@ -138,10 +140,10 @@ class CheckpointReader:
                 for name, rows in chain.base.rows(first_bucket, end_bucket, tables):
                     # The next section overwrites this one.
                     parts.setdefault(name, []).append(_copied(rows))
-            for block in chain.blocks():
+            for block, pieces in chain.pieces():
                 # Fold the header now, to avoid reading the blocks again.
                 header = fold_onto_base(header, block) if shard not in self._headers else None
-                for name, rows in block.tables.items():
+                for name, rows in pieces:
                     if tables is None or name in tables:
                         parts.setdefault(name, []).append(_own(rows, first_bucket, end_bucket))
             self._headers.setdefault(shard, header)

@@ -134,7 +134,7 @@ def rebase(
 
     sources: The old shards, ordered by hash bucket.
     header: Builds the new header from the sources' headers. reset_filter: Selects the rows to drop.
-    memory_bytes: The memory for changed rows, not counting one update file and two snapshot sections.
+    memory_bytes: The memory for changed rows, not counting a piece of a block and two snapshot sections.
     on_section: Called with the bytes written so far.
     Raises the errors of ChainReader, or ShapeError if a table changed shape. No file appears after an error.
     """
@@ -175,9 +175,9 @@ def _survey(
                 _record_shape(
                     shapes, name, reset_filter.shape(name, table.width, table.state_width)
                 )
-        for block in source.chain.blocks():
+        for block, pieces in source.chain.pieces():
             source.header = fold_onto_base(source.header, block)
-            for name, rows in reset_filter.block(block).tables.items():
+            for name, rows in reset_filter.pieces(pieces):
                 shape = (rows.weights.shape[1], rows.state.shape[1])
                 _record_shape(shapes, name, shape)
                 if name not in source.changes:
@@ -253,10 +253,10 @@ def _gather(
         )
     for source in sources:
         if any(piece.changed for piece in window):
-            for block in source.chain.blocks() if source.changes else ():
-                for table, changes in source.changes.items():
-                    if table in block.tables:
-                        changes.absorb(reset_filter.rows(table, block.tables[table]))
+            for _, pieces in source.chain.pieces() if source.changes else ():
+                for table, rows in reset_filter.pieces(pieces):
+                    if table in source.changes:
+                        source.changes[table].absorb(rows)
 
 
 def _write(

@@ -20,7 +20,7 @@ from trilith.ps.store.migration import migrated, padded
 from trilith.ps.store.rows import pick
 
 if TYPE_CHECKING:
-    from collections.abc import Collection, Mapping, Sequence
+    from collections.abc import Collection, Iterable, Mapping, Sequence
 
     from trilith.ps.block.block import Block, TableDelta
     from trilith.ps.shard_spec import ShardSpec
@@ -86,13 +86,17 @@ class ResetFilter:
         )
         return rows if kept.all() and removed.all() else pick(rows, kept, removed)
 
+    def pieces(self, pieces: Iterable[tuple[str, TableDelta]]) -> Iterable[tuple[str, TableDelta]]:
+        """Convert (table, rows) pairs, and drop those of reset tables."""
+        return ((name, self.rows(name, rows)) for name, rows in pieces if name not in self)
+
     def block(self, block: Block) -> Block:
         """Return checkpoint data without the tables, features and dense variables that are being reset."""
         if not self.changes_anything:
             return block
         return replace(
             block,
-            tables={n: self.rows(n, rows) for n, rows in block.tables.items() if n not in self},
+            tables=dict(self.pieces(block.tables.items())),
             dense={
                 n: value if self._fit is None else self._fit(n, value)
                 for n, value in block.dense.items()

@@ -18,13 +18,15 @@ from trilith.ps.store.rows import BucketRange, bucket_ranges, in_buckets
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 
-    from trilith.ps.block.block import Block, DenseDelta
+    from trilith.ps.block.block import Block, DenseDelta, TableDelta
     from trilith.ps.shard import ShardSpec
     from trilith.ps.store.location import Location
     from trilith.ps.store.manifest import Manifest
     from trilith.ps.store.reset_filter import ResetFilter
 
     OnProgress = Callable[[int, int], None]
+    # Called at the start of each attempt. Its result maps a table's saved rows to those to load, if any.
+    RowFilter = Callable[[], Callable[[str, TableDelta], TableDelta | None]]
 
 
 def restore_shards(
@@ -36,12 +38,13 @@ def restore_shards(
     reset: Collection[str] = (),
     damaged: set[str] | None = None,
     on_progress: OnProgress | None = None,
+    row_filter: RowFilter | None = None,
 ) -> list[Shard]:
     """Restore shards from a checkpoint. Call promote() on each shard before training it.
 
     Parts of the model that the checkpoint lacks, or that `reset` names, start empty, and dense variables are
     adapted to the specs. In that case, write new base snapshots (ps.store.reshard) before saving further
-    checkpoints. Peak memory is the shards, one block and two file sections.
+    checkpoints. Peak memory is the shards and a few pieces of files.
 
     specs: The shards to restore, which must be compatible with the checkpoint.
     shards: The total number of shards, by default len(specs).
@@ -53,11 +56,12 @@ def restore_shards(
     damaged = set() if damaged is None else damaged
     reset_filter = filter_for(manifest, specs, reset)
     count = len(specs) if shards is None else shards
+    empty = [Shard(spec) if row_filter is None else _Filtered(spec, row_filter) for spec in specs]
     try:
         _reject(damaged, manifest)
         if count != len(manifest.shards):
             return _Resharding(
-                location, manifest, specs, count, reset_filter, on_progress
+                location, manifest, empty, count, reset_filter, on_progress
             ).restore()
         chains = {chain.shard: chain for chain in manifest.shards}
         models = {manifest.at.generation: manifest.model}
@@ -65,8 +69,8 @@ def restore_shards(
         progress = _Progress(readers, on_progress)
         resliced = resliced_dense(location, manifest, reset_filter)
         return [
-            _restored(reader, spec, reset_filter, resliced, progress)
-            for reader, spec in zip(readers, specs, strict=True)
+            _restored(reader, shard, reset_filter, resliced, progress)
+            for reader, shard in zip(readers, empty, strict=True)
         ]
     except (CorruptFileError, FileMissingError, ForeignFileError) as error:
         damaged.add(error.name)
@@ -111,13 +115,12 @@ def _reject(damaged: set[str], manifest: Manifest) -> None:
 
 def _restored(
     chain: ChainReader,
-    spec: ShardSpec,
+    shard: Shard,
     reset_filter: ResetFilter,
     resliced: Mapping[str, DenseDelta] | None,
     progress: _Progress,
 ) -> Shard:
-    shard = Shard(spec)
-    base = chain.base
+    spec, base = shard.spec, chain.base
     if base is not None:
         wanted = [name for name in base.tables if name not in reset_filter]
         rows = {name: base.tables[name].rows for name in wanted}
@@ -129,10 +132,28 @@ def _restored(
                 progress.add(loaded.section.size_bytes)
             committed.result()
         shard.adopt(taken_over(base.header, spec, reset_filter, resliced))
-    for block, size_bytes in chain.sized_blocks():
-        shard.apply(taken_over(block, spec, reset_filter, resliced))
-        progress.add(size_bytes)
+    for head, pieces in chain.pieces(progress.add):
+        for name, piece in reset_filter.pieces(pieces):
+            shard.load(name, piece)
+        shard.apply(taken_over(head, spec, reset_filter, resliced))
     return shard
+
+
+class _Filtered(Shard):
+    """A shard that loads only some of a checkpoint's rows."""
+
+    def __init__(self, spec: ShardSpec, row_filter: RowFilter) -> None:
+        super().__init__(spec)
+        self._select = row_filter()
+
+    def reserve(self, rows: Mapping[str, int]) -> None:
+        """Do nothing, because the number of rows is unknown."""
+
+    commit_memory = reserve
+
+    def load(self, table: str, rows: TableDelta, *, fresh: bool = False) -> None:
+        if (selected := self._select(table, rows)) is not None:
+            super().load(table, selected, fresh=fresh)
 
 
 class _Resharding:
@@ -142,7 +163,7 @@ class _Resharding:
         self,
         location: Location,
         manifest: Manifest,
-        specs: Sequence[ShardSpec],
+        shards: Sequence[Shard],
         count: int,
         reset_filter: ResetFilter,
         on_progress: OnProgress | None,
@@ -152,7 +173,7 @@ class _Resharding:
         self._count = count
         self._reset_filter = reset_filter
         ranges = bucket_ranges(count)
-        self._shards = [(Shard(spec), ranges[spec.shard]) for spec in specs]
+        self._shards = [(shard, ranges[shard.spec.shard]) for shard in shards]
         models = {manifest.at.generation: manifest.model}
         self._chains = [
             (ChainReader(location, chain, models), old)
@@ -164,7 +185,7 @@ class _Resharding:
         self._reserve()
         stored: dict[BucketRange, Block] = {}
         for chain, old in self._chains:
-            header = self._load(chain)
+            header = self._load(chain, old)
             if header is not None:
                 stored[old] = header
         headers = self._reset_filter.headers([*stored.values()], self._manifest, self._count)
@@ -193,7 +214,7 @@ class _Resharding:
                         rows[name] = rows.get(name, 0.0) + table.rows_between(*own)
             shard.reserve({name: int(n) for name, n in rows.items()})
 
-    def _load(self, chain: ChainReader) -> Block | None:
+    def _load(self, chain: ChainReader, old: BucketRange) -> Block | None:
         """Copy the rows of one saved shard into the new shards, and return the saved shard's metadata."""
         header = None
         if chain.base is not None:
@@ -210,12 +231,12 @@ class _Resharding:
                         rows = in_buckets(rows, *own) if is_part else rows
                         shard.load(loaded.table, rows, fresh=True)
                 self._progress.add(loaded.section.size_bytes)
-        for block, size_bytes in chain.sized_blocks():
-            header = fold_onto_base(header, block)
-            for name, rows in self._reset_filter.block(block).tables.items():
-                for shard, own in self._shards:
+        heirs = [(shard, own) for shard, own in self._shards if own.touches(old)]
+        for head, pieces in chain.pieces(self._progress.add):
+            header = fold_onto_base(header, head)
+            for name, rows in self._reset_filter.pieces(pieces if heirs else ()):
+                for shard, own in heirs:
                     shard.load(name, in_buckets(rows, *own))
-            self._progress.add(size_bytes)
         return header
 
 

@@ -32,6 +32,7 @@ if TYPE_CHECKING:
     from trilith.ps.store.location import Location
     from trilith.ps.store.manifest import Manifest
     from trilith.ps.store.reset_filter import ResetFilter
+    from trilith.ps.store.restore import RowFilter
     from trilith.ps.store.tasks import RunTasks
 
 _REPORT_EVERY_S = 2.0
@@ -160,16 +161,27 @@ class Restorer:
                 return ResumePoint(rewritten.shards, at.epoch, rewritten, is_rewritten=True)
 
     def restore(
-        self, manifest: Manifest, specs: Sequence[ShardSpec], shards: int | None = None
+        self,
+        manifest: Manifest,
+        specs: Sequence[ShardSpec],
+        shards: int | None = None,
+        row_filter: RowFilter | None = None,
+        on_progress: Callable[[], None] = lambda: None,
     ) -> list[Shard]:
         """Restore the shards in `specs` from a checkpoint. `shards` is the total number, by default
         len(specs).
 
         Raises SpecError, or a StoreError if a corrupt or missing file has no substitute.
         """
-        progress = ThrottledProgress(f"restoring epoch {manifest.at.epoch}", self._notify)
+        action = "restoring" if row_filter is None else "comparing with"
+        progress = ThrottledProgress(f"{action} epoch {manifest.at.epoch}", self._notify)
         damaged: set[str] = set()
         source: Manifest | None = manifest
+
+        def record(done: int, total: int) -> None:
+            progress.record(done, total)
+            on_progress()
+
         while source is not None:
             try:
                 return restore_shards(
@@ -178,7 +190,8 @@ class Restorer:
                     specs,
                     shards=shards,
                     damaged=damaged,
-                    on_progress=progress.record,
+                    on_progress=record,
+                    row_filter=row_filter,
                 )
             except (CorruptFileError, FileMissingError) as error:
                 damaged.add(error.name)

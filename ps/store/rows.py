@@ -14,7 +14,7 @@ from trilith.base.errors import SpecError
 from trilith.ps.block.block import TableDelta
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
+    from collections.abc import Sequence
 
     from trilith.base.arrays import I64, U16, U64, Bool
 
@@ -143,14 +143,3 @@ def bucket_ranges(shards: int) -> list[BucketRange]:
         )
     edges = [-(-shard * BUCKETS // shards) for shard in range(shards + 1)]
     return [BucketRange(first, end) for first, end in pairwise(edges)]
-
-
-def split_by_shard(fids: Mapping[str, U64], shards: int) -> list[dict[str, U64]]:
-    """Split each table's feature IDs by the shard that owns them. Raises SpecError."""
-    ranges = bucket_ranges(shards)
-    parts: list[dict[str, U64]] = [{} for _ in ranges]
-    for name, of_table in fids.items():
-        buckets = buckets_of(of_table)
-        for own, part in zip(ranges, parts, strict=True):
-            part[name] = of_table[(buckets >= own.first) & (buckets < own.end)]
-    return parts

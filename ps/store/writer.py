@@ -30,7 +30,7 @@ class WrittenEpoch:
     headers: The file header of each shard that wrote a file.
     worker: The workers' serialized offsets and metrics, or None to keep the previous ones.
     skips: The stream offset ranges to skip after a rollback.
-    rows: Each table's row count over all shards.
+    rows: Each table's row count over all shards. event_ts_us: The event time, if it went backward.
     """
 
     headers: Mapping[int, Block]
@@ -39,6 +39,7 @@ class WrittenEpoch:
     worker: bytes | None = None
     skips: Skips | None = None
     rows: Mapping[str, int] | None = None
+    event_ts_us: int | None = None
 
 
 class StoreWriter:
@@ -138,7 +139,9 @@ class StoreWriter:
         epochs = [written.at, *(header.epoch for header in headers)]
         clocks = [header.event_ts_us for header in headers]
         if len(headers) < len(chains) and self._last is not None:
-            clocks.append(self._last.event_ts_us)
+            clocks.append(
+                self._last.event_ts_us if written.event_ts_us is None else written.event_ts_us
+            )
         worker = written.worker
         if worker is None:
             worker = b"" if self._last is None else self._last.worker

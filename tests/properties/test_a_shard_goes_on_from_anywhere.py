@@ -5,7 +5,6 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
-import numpy as np
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
@@ -16,6 +15,8 @@ from trilith.ps.admission import AdmitAfter
 from trilith.ps.block.block import Block, Cursor
 from trilith.ps.block.codec import decode_block, encode_block
 from trilith.ps.block.log import BlockLog
+from trilith.ps.server.concurrent_shard import ConcurrentShard, ShardServerLimits
+from trilith.ps.server.rollback import Comparison
 from trilith.ps.table import SlotPolicy
 
 if TYPE_CHECKING:
@@ -48,21 +49,21 @@ def restored(blocks: list[Block]) -> Shard:
     return shard
 
 
-def changed_since(blocks: list[Block]) -> dict[str, np.ndarray]:
-    """Every fid that some block touched or removed."""
-    tables = {name for block in blocks for name in block.tables}
-    return {
-        name: np.unique(
-            np.concatenate(
-                [
-                    part
-                    for block in blocks
-                    for part in (block.tables[name].fids, block.tables[name].removed)
-                ]
-            )
-        )
-        for name in tables
-    }
+def rolled_back(present: Shard, blocks: list[Block]) -> Shard:
+    """Roll a shard back to the state after these blocks."""
+
+    def restore(row_filter):
+        shard, select = make(spec=present.spec), row_filter()
+        for block in blocks:
+            tables = {name: select(name, rows) for name, rows in block.tables.items()}
+            shard.apply(replace(block, tables={n: t for n, t in tables.items() if t is not None}))
+        return shard
+
+    held = ConcurrentShard("test", present, 1, ShardServerLimits())
+    found, state = Comparison(held, restore), held.state_at(present.positions())
+    earlier = found.earlier()
+    held.roll_back(earlier, lambda: found.apply(earlier, lambda: None), 1, 0, state)
+    return present
 
 
 @given(seed=seeds, before=steps, after=steps, with_base=st.booleans())
@@ -102,11 +103,10 @@ def test_one_block_takes_readers_back(seed: int, good: int, bad: int, clean: int
     reader = restored(blocks)
     back = restored(blocks[:good])
     was = back.digest()
-    back.mark_changed(changed_since(blocks[good:]))
-    back.promote(1, epoch=present.cursor.epoch, follows=present.cursor)
+    back = rolled_back(present, blocks[:good])
     difference = through_bytes(back.seal(sealed_us=0))
-    assert difference.follows == present.cursor
-    assert difference.cursor == Cursor(present.cursor.epoch + 1, 1)
+    assert difference.follows == reader.cursor
+    assert difference.cursor == Cursor(reader.cursor.epoch + 1, 1)
     assert reader.apply(difference)
     assert reader.digest() == back.digest() == was
     for block in grown(seed + 1, clean, begin=good, shard=back):
@@ -150,8 +150,7 @@ def test_one_block_takes_readers_of_the_present_back_filters_included(
     for block in blocks[:good]:
         assert back.apply(block)
     was = back.digest()
-    back.mark_changed(changed_since(blocks[good:]), present=present)
-    back.promote(1, epoch=present.cursor.epoch, follows=present.cursor)
+    back = rolled_back(present, blocks[:good])
     assert reader.apply(through_bytes(back.seal(sealed_us=0)))
     assert reader.digest() == back.digest() == was
     reader.promote(2)

@@ -72,6 +72,7 @@ class Setup:
     prune_after_checkpoints: int = 30
     compact_after_blocks: int = 300
     log_blocks: int = 600
+    rollback_bytes: int = 64 << 20
     is_local: bool = False
     active_limits: tuple[int, ...] = ()
 
@@ -304,7 +305,9 @@ class Cluster:
             connect=partial(ShardClient, self),
             clock=self.scheduler,
             node=f"node of {instance.name}",
-            limits=ShardServerLimits(log_blocks=self.setup.log_blocks),
+            limits=ShardServerLimits(
+                log_blocks=self.setup.log_blocks, rollback_bytes=self.setup.rollback_bytes
+            ),
             prepare=lambda _: None,
         )
         server.address = process.name

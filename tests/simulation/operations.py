@@ -22,7 +22,7 @@ _PAUSE_S = 2.0
 # About how long an operation takes, and the calls and writes that are its steps.
 _OPERATION_S = 0.4
 _STEPS = {
-    "rollback": ("roll_back", "roll_back", "save", MANIFESTS),
+    "rollback": ("roll_back", "roll_back", "save", "restore", BASES, MANIFESTS),
     "reshard": ("restore", "lead", BASES, MANIFESTS),
     "failover": ("lead", "restore", "follow"),
 }

@@ -47,7 +47,7 @@ BUGS = {
     "commit": Bug(
         "a checkpoint names a block that the store has failed to write",
         saving.save,
-        "n_bytes = write_block(location, merged.block)",
+        "n_bytes = write_block(location, merged.block, on_progress)",
         "try:\n        n_bytes = write_block(location, merged.block)\n"
         "    except Exception:\n        n_bytes = 0",
     ),

@@ -80,7 +80,8 @@ def _setup(draw: random.Random) -> Setup:
         keep_checkpoints=draw.choice([1, 3, 1_000]),
         prune_after_checkpoints=draw.choice([2, 30]),
         compact_after_blocks=draw.choice([2, 300]),
-        log_blocks=draw.choice([2, 600]),
+        log_blocks=(log_blocks := draw.choice([2, 600])),
+        rollback_bytes=0 if log_blocks == 2 else 64 << 20,  # shards with little memory
         is_local=is_local,
         active_limits=tuple(draw.choices([1, 2, 4], k=draw.choice([0, 12]))),
     )

@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from trilith.cluster.coordinator.operation_tracker import WaitReporter
     from trilith.ps.stream import Positions
 
-# Allow time for restoring the shard.
+# How long the election may go without progress.
 _LED_S = 300.0
 _CAUGHT_UP_S = 2.0
 _POLL_S = 0.01
@@ -73,9 +73,9 @@ def _replace(coordinator: Coordinator, shard: int, requested: WaitReporter) -> F
             job.notify(f"failover of shard {shard}: {error}; continuing without a newer checkpoint")
     requested.changes()
     coordinator.leadership.ensure(shard, avoid=None if before is None else before.process)  # 3
-    led = job.leaders.of(shard)
+    led, left_s = job.leaders.of(shard), coordinator.leadership.countdown(_LED_S)
     while led is None or led is before or coordinator.leadership.is_at(shard):
-        if job.clock.monotonic_s() - began_s > _LED_S or job.lifecycle.stopped.is_set():
+        if not left_s() or job.lifecycle.stopped.is_set():
             why = coordinator.leadership.errors.get(shard, "no process has responded")
             raise JobBusyError(f"failover of shard {shard}: the shard has no leader yet: {why}")
         requested.waits_for(f"another process to lead shard {shard}")

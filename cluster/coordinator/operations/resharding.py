@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 
 from trilith.base.errors import ShardUnavailableError, SpecError
 from trilith.cluster.coordinator.barrier import paused_workers
-from trilith.cluster.coordinator.leaders import InstanceProcess, ShardLeader
+from trilith.cluster.coordinator.leaders import InstanceProcess, ShardLeader, while_progressing
 from trilith.cluster.coordinator.operation_tracker import NO_REPORTER
 from trilith.cluster.coordinator.operations.snapshot import (
     PAUSE_WORKERS_S,
@@ -20,6 +20,7 @@ from trilith.cluster.coordinator.reports import ReshardReport
 from trilith.ps.block.block import Cursor
 from trilith.ps.buckets import MAX_SHARDS
 from trilith.ps.routing_table import Leader
+from trilith.ps.server.port import LOAD_S
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -36,8 +37,6 @@ if TYPE_CHECKING:
 # Machines may have to be started for the new shards.
 _ROOM_S = 600.0
 _REPLACED_S = 60.0
-# Each new shard is read from the store.
-_RESTORE_S = 1_800.0
 _LEAD_S = 60.0
 
 
@@ -211,8 +210,9 @@ def _restored(
             for shard, instance in instances.items()
         },
         lambda shard, one: leadership.restore(one.instance, specs[shard], len(specs), manifest),
-        _RESTORE_S,
+        LOAD_S,
         requested,
+        while_progressing("load"),
     )
     answers.raise_first()
     return [instances[spec.shard] for spec in specs]

@@ -5,9 +5,17 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
-from trilith.base.errors import IncompatibleModelError, SpecError, StoreUnavailableError
+from trilith.base.errors import (
+    CorruptFileError,
+    FileMissingError,
+    IncompatibleModelError,
+    ShardUnavailableError,
+    SpecError,
+    StoreUnavailableError,
+)
 from trilith.cluster.coordinator.barrier import paused_workers
 from trilith.cluster.coordinator.context import without_worker_state
+from trilith.cluster.coordinator.leaders import while_progressing
 from trilith.cluster.coordinator.operation_tracker import NO_REPORTER
 from trilith.cluster.coordinator.operations.snapshot import (
     PAUSE_WORKERS_S,
@@ -18,22 +26,24 @@ from trilith.cluster.coordinator.reports import RollbackReport
 from trilith.cluster.coordinator.skip_ranges import skips_from
 from trilith.cluster.coordinator.stream_state import state_in
 from trilith.ingest.stream.offset_ranges import difference
-from trilith.ps.store.changed_fids import all_fids
+from trilith.ps.block.block import Cursor
+from trilith.ps.server.port import LOAD_S
 from trilith.ps.store.compatibility import differences
 from trilith.ps.store.description import describe
+from trilith.ps.store.reset_filter import filter_for
+from trilith.ps.store.writer import WrittenEpoch
 from trilith.ps.stream import stage_at
 
 if TYPE_CHECKING:
+    from collections.abc import Callable
+
     from trilith.cluster.coordinator.checkpoint_store import CheckpointStore
     from trilith.cluster.coordinator.context import CoordinatorContext
     from trilith.cluster.coordinator.coordinator import Coordinator
-    from trilith.cluster.coordinator.fanout import FanoutResults
     from trilith.cluster.coordinator.operation_tracker import WaitReporter
-    from trilith.ps.server.port import RolledBack
+    from trilith.ps.server.port import RolledBack, ShardPort
     from trilith.ps.store.manifest import Manifest, Skips
 
-# Each leader loads the checkpoint from the store, in addition to its current state.
-_GO_BACK_S = 1_800.0
 _REPLACED_S = 60.0
 _COMMIT_S = 60.0
 _RETRY_S = 0.5
@@ -57,7 +67,8 @@ def roll_back(
     2. Commit the current state, so that the rollback can be undone.
     3. Get a new generation (fencing token).
     4. Roll back every shard leader. Standbys and replicas receive the difference as a normal update.
-    5. Commit a checkpoint with the target's worker state and the new skip ranges.
+    5. Commit a checkpoint with the target's worker state and the new skip ranges. If a difference is too
+       large for one update, the checkpoint has new base snapshots, from which all processes reload.
     6. Revoke the workers' assignments, so that they get new ones.
     7. Publish the new generation, which fences workers with the old skip ranges, and resume the workers.
 
@@ -78,14 +89,18 @@ def roll_back(
         present = commit_present(coordinator, requested)  # 2
         requested.changes()
         generation = job.store.draw()  # 3
+        ends = without_worker_state(target), without_worker_state(present)
+        newest = job.epochs.newest
+
+        def command(port: ShardPort) -> RolledBack:
+            return port.roll_back(job.term, *ends, generation, epoch=newest)
+
         try:
-            gone = _roll_back(job, target, present, generation, requested)  # 4
-            manifest = _commit(coordinator, target, left_out)  # 5
+            went = _on_leaders(job, "roll back", command, requested)  # 4
+            manifest = _save(coordinator, target, left_out, went, requested)  # 5
         except Exception:
             # Include shards that did not respond, because their command may still arrive.
-            for shard in range(job.shards):
-                job.leaders.vacate(shard)
-                coordinator.leadership.ensure(shard, may_keep=False)
+            _restore_leaders(coordinator)
             raise
         stage = stage_at(target.positions) or "history"
         job.ownership.revoke(left_out, state_in(target), stage=stage)  # 6
@@ -93,7 +108,9 @@ def roll_back(
             job.leaders.put(shard, replace(led, leader=replace(led.leader, generation=generation)))
     job.lifecycle.woken.set()
     job.fleet.nudge()
-    went = list(gone.results.values())
+    left_s = coordinator.leadership.countdown(LOAD_S)
+    while not job.leaders.wait_whole(_RETRY_S) and left_s() and not job.lifecycle.stopped.is_set():
+        requested.waits_for("the shards to be restored")
     return RollbackReport(
         dry_run=False,
         from_epoch=present.at.epoch,
@@ -113,25 +130,14 @@ def plan_rollback(coordinator: Coordinator, epoch: int, skips: Skips) -> Rollbac
     """Report what a rollback would change, without performing it. Commits a checkpoint while training
     continues.
 
-    Loads one shard at a time, or two if the changed rows are unknown. Raises the same errors as roll_back().
+    The shard leaders compare their rows with the checkpoint. Raises the same errors as roll_back().
     """
     job = coordinator.job
     store, target, left_out = _checked(job, epoch, skips)
     coordinator.checkpoints.commit()
     present = store.present()
-    changed = store.changed_since(target, present, job.shards)
-    here = missing = 0
-    for spec in job.layout.specs:
-        restored = store.restore(target, spec, job.shards)
-        if changed is None:
-            before = store.restore(present, spec, job.shards)
-            [by_table] = all_fids([before], [restored])
-        else:
-            by_table = changed[spec.shard]
-        for table, fids in by_table.items():
-            found = int(restored.table(table).contains(fids).sum())
-            here += found
-            missing += fids.size - found
+    sent = without_worker_state(target)
+    went = _on_leaders(job, "compare", lambda port: port.compare(sent), NO_REPORTER)
     return RollbackReport(
         dry_run=True,
         from_epoch=present.at.epoch,
@@ -140,8 +146,8 @@ def plan_rollback(coordinator: Coordinator, epoch: int, skips: Skips) -> Rollbac
         generation=job.store.generation + 1,
         positions=target.positions,
         skips=left_out,
-        rows_changed=here,
-        rows_removed=missing,
+        rows_changed=sum(one.rows_changed for one in went),
+        rows_removed=sum(one.rows_removed for one in went),
         seconds=0.0,
         learned_again=difference(job.ownership.skips, left_out),
     )
@@ -164,36 +170,75 @@ def _checked(
     return store, target, skips_from(job.plan, store, target, skips)
 
 
-def _roll_back(
+def _on_leaders(
     job: CoordinatorContext,
-    target: Manifest,
-    present: Manifest,
-    generation: int,
+    what: str,
+    do: Callable[[ShardPort], RolledBack],
     requested: WaitReporter,
-) -> FanoutResults[int, RolledBack]:
-    sent, there, epoch = (
-        without_worker_state(target),
-        without_worker_state(present),
-        job.epochs.newest,
-    )
+) -> list[RolledBack]:
+    led, extend = job.leaders.all(), while_progressing("load")
+    if len(led) < job.shards:
+        raise ShardUnavailableError("a shard", "its leader is being replaced")
     answers = job.fanout.each(
-        "roll back",
-        job.leaders.all(),
-        lambda _, one: one.instance.port.roll_back(job.term, sent, there, generation, epoch=epoch),
-        _GO_BACK_S,
-        requested,
+        what, led, lambda _, one: do(one.instance.port), LOAD_S, requested, extend
     )
     answers.raise_first()
-    return answers
+    return list(answers.results.values())
 
 
-def _commit(coordinator: Coordinator, target: Manifest, left_out: Skips) -> Manifest:
+def _save(
+    coordinator: Coordinator,
+    target: Manifest,
+    skips: Skips,
+    went: list[RolledBack],
+    requested: WaitReporter,
+) -> Manifest:
+    job, checkpoints = coordinator.job, coordinator.checkpoints
+    if not any(one.is_too_large for one in went):
+        return _commit(job, lambda: checkpoints.commit_all(worker=target.worker, skips=skips))
+    requested.waits_for("new base snapshots to be written")
+    manifest = _rewrite(job, target, skips)
+    _restore_leaders(coordinator)
+    return manifest
+
+
+def _restore_leaders(coordinator: Coordinator) -> None:
+    for shard in range(coordinator.job.shards):
+        coordinator.job.leaders.vacate(shard)
+        coordinator.leadership.ensure(shard, may_keep=False)
+
+
+def _rewrite(job: CoordinatorContext, target: Manifest, skips: Skips) -> Manifest:
+    """Commit the target as new base snapshots. No live copy of a shard is recent enough to lead after that."""
+    store, damaged = job.store.checkpoints("rollback"), set[str]()
+    source, convert = target, filter_for(target, job.layout.specs)
+    with store.maintenance_held():
+        before, chains = store.chains, None
+        while chains is None:
+            at = Cursor(job.epochs.next(), store.draw())
+            try:
+                chains = store.restoring().reshard(source, job.shards, at, convert)
+            except (CorruptFileError, FileMissingError) as error:
+                damaged.add(error.name)
+                if (intact := store.without_damage(target, damaged)) is None:
+                    raise
+                source = intact
+        store.draw()  # see Restorer.reshard()
+        store.begin_chains(chains)
+        kept = target.worker, skips, target.rows, target.event_ts_us
+        try:
+            return _commit(job, lambda: store.commit(WrittenEpoch({}, 0, job.epochs.next(), *kept)))
+        except BaseException:
+            store.begin_chains(before)
+            raise
+
+
+def _commit(job: CoordinatorContext, commit: Callable[[], Manifest]) -> Manifest:
     """Commit the rollback, retrying through a brief store outage so that the work is not lost."""
-    job = coordinator.job
     by_s = job.clock.monotonic_s() + _COMMIT_S
     while True:
         try:
-            return coordinator.checkpoints.commit_all(worker=target.worker, skips=left_out)
+            return commit()
         except StoreUnavailableError:
             if job.clock.monotonic_s() > by_s or job.lifecycle.stopped.wait(_RETRY_S):
                 raise

@@ -10,6 +10,8 @@ from ray.exceptions import GetTimeoutError, RayError, RayTaskError
 from trilith.base.errors import PortableError, ShardUnavailableError
 
 if TYPE_CHECKING:
+    from collections.abc import Callable
+
     from ray import ObjectRef
     from ray.actor import ActorHandle
 
@@ -21,25 +23,42 @@ def call(
 
     Raises ShardUnavailableError on a timeout or a missing process, and reraises the method's own error.
     """
+    return result_of(where, method, submit(where, handle, method, *args, **named), deadline_s)
+
+
+def submit(where: str, handle: ActorHandle | None, method: str, *args: Any, **named: Any) -> Any:
     if handle is None:
         raise ShardUnavailableError(where, "its process has not been started yet")
     try:
-        requested = getattr(handle, method).remote(*args, **named)
+        return getattr(handle, method).remote(*args, **named)
     except RayError as error:
         raise ShardUnavailableError(where, error_line(error)) from error
-    return result_of(where, method, requested, deadline_s)
 
 
-def result_of(where: str, what: str, requested: ObjectRef, deadline_s: float) -> Any:
-    """Wait for the result of a Ray call. Raises ShardUnavailableError on a timeout, or the call's own error."""
-    try:
-        return ray.get(requested, timeout=deadline_s)
-    except GetTimeoutError as error:
-        raise ShardUnavailableError(where, f"no response to {what} in {deadline_s:g} s") from error
-    except RayTaskError as error:
-        raise raised(error) from error
-    except RayError as error:
-        raise ShardUnavailableError(where, error_line(error)) from error
+def result_of(
+    where: str,
+    what: str,
+    requested: ObjectRef,
+    deadline_s: float,
+    extend: Callable[[], float] = lambda: 0.0,
+) -> Any:
+    """Wait for the result of a Ray call. Raises ShardUnavailableError on a timeout, or the call's own error.
+
+    extend: Called at the deadline. Returns how much longer to wait.
+    """
+    left_s = deadline_s
+    while True:
+        try:
+            return ray.get(requested, timeout=left_s)
+        except GetTimeoutError as error:
+            if (left_s := extend()) <= 0:
+                raise ShardUnavailableError(
+                    where, f"no response to {what} in {deadline_s:g} s"
+                ) from error
+        except RayTaskError as error:
+            raise raised(error) from error
+        except RayError as error:
+            raise ShardUnavailableError(where, error_line(error)) from error
 
 
 def raised(error: RayTaskError) -> BaseException:

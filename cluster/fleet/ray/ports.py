@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Concatenate, ParamSpec, TypeVar
 
-from trilith.cluster.fleet.ray.calls import call
-from trilith.ps.server.port import ShardPort
+from trilith.cluster.fleet.ray.calls import result_of, submit
+from trilith.ps.server.port import LOAD_S, ShardPort, Work, time_left_s
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
@@ -30,8 +30,9 @@ _POLL_S = 15.0
 _TURN_S = 60.0
 # Writing the sealed blocks depends on the store's speed.
 _SAVE_S = 120.0
-# Reading a whole shard from the store.
-_READ_S = 1_800.0
+# The deadlines of these methods count only the time in which this work makes no progress.
+_WORK: dict[str, Work] = {"seal": "seal", "save": "save"}
+_WORK |= {"restore": "load", "compare": "load", "roll_back": "load"}
 
 
 class ActorPort:
@@ -47,7 +48,7 @@ class ActorPort:
     def restore(
         self, term: int, spec: ShardSpec, shards: int, manifest: Manifest | None
     ) -> ShardServerStatus:
-        return self._call(ShardPort.restore, _READ_S, term, spec, shards, manifest)
+        return self._call(ShardPort.restore, LOAD_S, term, spec, shards, manifest)
 
     def follow(
         self, term: int, spec: ShardSpec, shards: int, manifest: Manifest | None, leader: str
@@ -74,11 +75,14 @@ class ActorPort:
     def save(self, term: int, after: Cursor, upto: int | None = None) -> SavedBlock:
         return self._call(ShardPort.save, _SAVE_S, term, after, upto)
 
+    def compare(self, manifest: Manifest) -> RolledBack:
+        return self._call(ShardPort.compare, LOAD_S, manifest)
+
     def roll_back(
         self, term: int, manifest: Manifest, present: Manifest, generation: int, *, epoch: int
     ) -> RolledBack:
         return self._call(
-            ShardPort.roll_back, _READ_S, term, manifest, present, generation, epoch=epoch
+            ShardPort.roll_back, LOAD_S, term, manifest, present, generation, epoch=epoch
         )
 
     def tables(self) -> list[TableStatus]:
@@ -105,5 +109,11 @@ class ActorPort:
         *args: P.args,
         **named: P.kwargs,
     ) -> R:
-        response: R = call(self._where, self._handle(), method.__name__, deadline_s, *args, **named)
+        name = method.__name__
+        requested = submit(self._where, self._handle(), name, *args, **named)
+
+        def extend() -> float:
+            return time_left_s(self, _WORK[name], deadline_s) if name in _WORK else 0.0
+
+        response: R = result_of(self._where, name, requested, deadline_s, extend)
         return response

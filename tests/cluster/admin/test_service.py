@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import threading
+from dataclasses import replace
 from typing import Any, get_type_hints
 
 import grpc
@@ -262,6 +263,23 @@ def test_however_many_operations_wait_status_and_cancel_are_answered(
         ("cancel", None),
         ("expire",),
     ]
+
+
+def test_a_rollback_is_awaited_until_the_store_fails(server, job, monkeypatch) -> None:
+    job.gate, states = threading.Event(), ["failing", "ok", "ok"]
+    monkeypatch.setattr("trilith.cluster.admin.client.LONG_S", 0.01)
+    monkeypatch.setattr(
+        job, "status", lambda: replace(STATUS, store=replace(STATUS.store, state=states.pop()))
+    )
+    try:
+        with (
+            AdminClient(server.address) as client,
+            pytest.raises(AdminTimeoutError, match="still waits"),
+        ):
+            client.rollback(1, {}, dry_run=False)
+    finally:
+        job.gate.set()
+    assert states == []
 
 
 def test_a_deadline_ends_the_wait_but_not_the_operation(

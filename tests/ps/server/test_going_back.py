@@ -3,10 +3,8 @@
 from __future__ import annotations
 
 import tempfile
-from contextlib import nullcontext
 from pathlib import Path
 from typing import TYPE_CHECKING
-from unittest.mock import patch
 
 import pytest
 from hypothesis import given, settings
@@ -46,13 +44,12 @@ def roll_back(world: World, to: int) -> RolledBack:
     quiet=st.integers(0, 2),
     again=st.integers(0, 3),
     seed=st.integers(0, 1 << 32),
-    pruned=st.booleans(),
 )
 @settings(max_examples=12, deadline=None)
 def test_going_back_takes_everybody_to_the_checkpoint(
-    saves: int, to: int, quiet: int, again: int, seed: int, pruned: bool
+    saves: int, to: int, quiet: int, again: int, seed: int
 ) -> None:
-    """Epochs in which nothing happened come between, the way there may not be known in full, and the store,
+    """Epochs in which nothing happened come between, and the store,
     the standby and every reader end where a shard does that never learned what was left behind.
     """
     with tempfile.TemporaryDirectory() as folder:
@@ -65,12 +62,7 @@ def test_going_back_takes_everybody_to_the_checkpoint(
         for block in leader.read(reader.cursor, 0.0):
             reader.apply(block)
         caught_up(standby, world.sealed)
-        with (
-            patch("trilith.ps.server.shard_restore.changed_between", return_value=None)
-            if pruned
-            else nullcontext()
-        ):
-            gone = roll_back(world, to)
+        gone = roll_back(world, to)
         expected = world.restored(world.manifests[to])
         assert leader.digest() == expected.digest()
         assert gone.rows_changed > 0

@@ -15,20 +15,19 @@ from tests.ps.store.folder import folder
 from tests.ps.store.models import Job, dense_of, pulled, push, rebased, rows_of, specs
 from trilith.base.errors import CorruptFileError, FileMissingError, SpecError, UnknownTableError
 from trilith.ps.block.block import Cursor
-from trilith.ps.buckets import bucket_of, even_shard_map
+from trilith.ps.buckets import even_shard_map
 from trilith.ps.dense import DenseSpec
 from trilith.ps.optimizers import AdaGrad
 from trilith.ps.shard import Shard
 from trilith.ps.store import base_format
 from trilith.ps.store.block_file import read_block, write_block
-from trilith.ps.store.changed_fids import changed_fids
 from trilith.ps.store.compaction import compact
 from trilith.ps.store.manifest import ShardChain
 from trilith.ps.store.names import base_name, block_name
 from trilith.ps.store.reset_filter import filter_for
 from trilith.ps.store.reshard import reshard_bases
 from trilith.ps.store.restore import restore_shards
-from trilith.ps.store.rows import bucket_ranges, split_by_shard
+from trilith.ps.store.rows import bucket_ranges
 from trilith.ps.table import TableSpec
 
 if TYPE_CHECKING:
@@ -270,34 +269,6 @@ def test_progress_ends_at_the_total() -> None:
         assert seen == sorted(seen)
         assert len({total for _, total in seen}) == 1
         assert seen[-1][1] * 0.5 < seen[-1][0] <= seen[-1][1]
-
-
-def test_changed_fids_are_those_that_blocks_changed_or_removed() -> None:
-    _, location = folder()
-    job = Job(location, 2)
-    expected: dict[str, set[int]] = {}
-    for _ in range(4):
-        job.learn(8)
-        for shard in job.shards:
-            shard.expire(now_s=job.step, budget_rows=10_000)
-        job.seal()
-    for chain in job.chains:
-        for at in chain.blocks[1:]:
-            for name, rows in read_block(location, chain.shard, at).tables.items():
-                expected.setdefault(name, set()).update(rows.fids.tolist(), rows.removed.tolist())
-    found = changed_fids(location, ((c.shard, at) for c in job.chains for at in c.blocks[1:]))
-    assert {name: fids.tolist() for name, fids in found.items()} == {
-        name: sorted(fids) for name, fids in expected.items()
-    }
-    for count in (1, 3):
-        parts = split_by_shard(found, count)
-        for number, part in enumerate(parts):
-            for name, fids in part.items():
-                first, end = bucket_ranges(count)[number]
-                buckets = bucket_of(fids)
-                assert np.isin(fids, found[name]).all()
-                assert ((buckets >= first) & (buckets < end)).all()
-        assert sum(part["linear"].size for part in parts) == found["linear"].size
 
 
 def test_bucket_ranges_equal_the_shard_map() -> None:

@@ -1,0 +1,1 @@
+"""Numba kernels of the shard server. Interface: `compare.compare_rows`."""

@@ -1,0 +1,133 @@
+"""Find the rows in which a checkpoint differs from a live shard, without loading the checkpoint (ADR 0127)."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from typing import TYPE_CHECKING
+
+import numpy as np
+
+from trilith.base.errors import TableFullError
+from trilith.ps.block.block import TableDelta
+from trilith.ps.kernels.layout import FREE_EPOCH
+from trilith.ps.merge_rules import Overwrite
+from trilith.ps.server.kernels.compare import compare_rows
+from trilith.ps.server.port import RolledBack
+from trilith.ps.store.rows import pick
+from trilith.ps.table import Table, TableSpec
+from trilith.ps.table.arrays import for_kernel, scratch
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator
+
+    from trilith.base.arrays import I64, U8, U32, U64, Bool
+    from trilith.ps.server.concurrent_shard import ConcurrentShard
+    from trilith.ps.shard import Shard
+    from trilith.ps.store.restore import RowFilter
+
+# The mark of a live row. A new row is not in the checkpoint.
+_NEW, _SAME, _DIFFERENT = range(3)
+_PIECE_WORDS = 1 << 20
+# A model update is held in memory, so it may take at most this share of the shard's size.
+_MOST_SHARE = 1 / 8
+# A removed ID is copied a few times before it is published.
+_REMOVAL_BYTES = 32
+
+
+class Comparison:
+    """Compares a checkpoint with a live shard. The result is approximate if the shard trains meanwhile.
+
+    It takes one byte per live row, and about 32 bytes per row that only the checkpoint has.
+    restore: Restores the checkpoint through a row filter.
+    """
+
+    def __init__(self, held: ConcurrentShard, restore: Callable[[RowFilter], Shard]) -> None:
+        self._held, self._restore = held, restore
+        self._live = held.look(
+            lambda shard: {t.name: shard.table(t.name) for t in held.spec.tables}
+        )
+        restore(self._begin)
+
+    def _begin(self) -> Callable[[str, TableDelta], None]:
+        self._marks = {name: np.zeros(one.rows.used, np.uint8) for name, one in self._live.items()}
+        self._absent = defaultdict[str, Table](lambda: Table(TableSpec("rollback", 1, Overwrite())))
+        return self._mark
+
+    def _mark(self, name: str, rows: TableDelta) -> None:
+        """Compare saved rows. They come oldest first, so the last mark of each row is the right one."""
+        numbers, differs = self._held.look(lambda shard: compared(shard.table(name), rows))
+        marks, n = self._marks[name], rows.fids.size
+        is_live = (numbers >= 0) & (numbers < marks.size)
+        marks[numbers[n:][is_live[n:]]] = _NEW
+        marks[numbers[:n][is_live[:n]]] = differs[is_live[:n]] + np.uint8(_SAME)
+        if not is_live.all():
+            fids = rows.fids[~is_live[:n]]
+            seen_s, zeros = np.zeros(fids.size, np.uint32), np.zeros((fids.size, 1), np.float32)
+            self._absent[name].load(TableDelta(fids, seen_s, zeros, zeros[:, :0], rows.removed))
+
+    def summary(self, small_bytes: int) -> RolledBack:
+        """Count the differences. Raises TableFullError if the checkpoint's rows do not fit in the shard."""
+        changed = removed = size_bytes = shard_bytes = 0
+        for name, table in self._live.items():
+            marks, row_bytes = self._marks[name], 4 * table.rows.layout.stride
+            kept, absent = int(np.count_nonzero(marks)), len(self._absent.get(name, ()))
+            if kept + absent > table.rows.capacity_rows:
+                raise TableFullError(name, table.rows.capacity_rows)
+            written = absent + int(np.count_nonzero(marks == _DIFFERENT))
+            changed, removed = changed + written, removed + max(len(table) - kept, 0)
+            size_bytes += written * row_bytes
+            shard_bytes += len(table) * row_bytes
+        size_bytes += removed * _REMOVAL_BYTES
+        return RolledBack(
+            changed, removed, size_bytes > max(small_bytes, _MOST_SHARE * shard_bytes)
+        )
+
+    def earlier(self) -> Shard:
+        """Read the checkpoint again, and return its state without the rows that have not changed."""
+        return self._restore(lambda: self._changed)
+
+    def _changed(self, name: str, rows: TableDelta) -> TableDelta:
+        marks, wanted = self._marks[name], self._absent[name].contains(rows.fids)
+        numbers = self._held.look(lambda shard: compared(shard.table(name), rows))[0][: wanted.size]
+        is_live = (numbers >= 0) & (numbers < marks.size)
+        wanted[is_live] = marks[numbers[is_live]] == _DIFFERENT
+        return pick(rows, np.flatnonzero(wanted), np.arange(rows.removed.size))
+
+    def apply(self, earlier: Shard, on_progress: Callable[[], None]) -> None:
+        """Remove the new rows from the live shard, and write the rows of earlier(). Needs the shard's lock."""
+        for name, table in self._live.items():
+            layout = table.rows.layout
+            for fids, _ in _pieces(table, self._marks[name]):
+                table.remove(fids)
+                on_progress()
+            for fids, words in _pieces(earlier.table(name)):
+                weights = words.view(np.float32)[:, layout.weights_at :][:, : layout.width]
+                state = words.view(np.float32)[:, layout.state_at :][:, : layout.state_width]
+                table.upsert(fids, weights, state, words[:, layout.last_seen_at])
+                on_progress()
+
+
+def compared(table: Table, rows: TableDelta) -> tuple[I64, Bool]:
+    """Return the row numbers of `rows.fids` and then `rows.removed`, and whether each found row differs."""
+    table.check_change(rows)
+    fids = np.concatenate([rows.fids, rows.removed])
+    result = np.empty(fids.size, np.int64), np.zeros(rows.fids.size, np.bool_)
+    columns = rows.last_seen_s, rows.weights, rows.state
+    seen_s, weights, state = (for_kernel(one).reshape(-1).view(np.uint32) for one in columns)
+    live = table.rows
+    compare_rows(live.reading, live.layout, fids, seen_s, weights, state, *scratch(), *result)
+    return result
+
+
+def _pieces(table: Table, marks: U8 | None = None) -> Iterator[tuple[U64, U32]]:
+    """Yield copies of the IDs and whole rows (ps.kernels.layout) of a table, or only of its new rows."""
+    rows, stride = table.rows, table.rows.layout.stride
+    words, step = (
+        rows.arrays.meta[: rows.used * stride].reshape(-1, stride),
+        _PIECE_WORDS // stride + 1,
+    )
+    for at in range(0, rows.used, step):
+        piece = words[at : at + step]
+        piece = piece if marks is None else piece[marks[at : at + step] == _NEW]
+        piece = piece[piece[:, rows.layout.epoch_at] != FREE_EPOCH]
+        yield piece.view(np.uint64)[:, 0], piece
