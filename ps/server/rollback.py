@@ -18,16 +18,16 @@ from trilith.ps.table import Table, TableSpec
 from trilith.ps.table.arrays import for_kernel, scratch
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
+    from collections.abc import Callable
 
-    from trilith.base.arrays import I64, U8, U32, U64, Bool
+    from trilith.base.arrays import I64, Bool
     from trilith.ps.server.concurrent_shard import ConcurrentShard
     from trilith.ps.shard import Shard
     from trilith.ps.store.restore import RowFilter
 
 # The mark of a live row. A new row is not in the checkpoint.
 _NEW, _SAME, _DIFFERENT = range(3)
-_PIECE_WORDS = 1 << 20
+_PIECE_ROWS = 1 << 18
 # A model update is held in memory, so it may take at most this share of the shard's size.
 _MOST_SHARE = 1 / 8
 # A removed ID is copied a few times before it is published.
@@ -96,14 +96,14 @@ class Comparison:
     def apply(self, earlier: Shard, on_progress: Callable[[], None]) -> None:
         """Remove the new rows from the live shard, and write the rows of earlier(). Needs the shard's lock."""
         for name, table in self._live.items():
-            layout = table.rows.layout
-            for fids, _ in _pieces(table, self._marks[name]):
-                table.remove(fids)
+            arrays, layout, marks = table.rows.arrays, table.rows.layout, self._marks[name]
+            for at in range(0, marks.size, _PIECE_ROWS):
+                starts = (at + np.flatnonzero(marks[at : at + _PIECE_ROWS] == _NEW)) * layout.stride
+                starts = starts[arrays.meta[starts + layout.epoch_at] != FREE_EPOCH]
+                table.remove(arrays.keys[starts // 2])
                 on_progress()
-            for fids, words in _pieces(earlier.table(name)):
-                weights = words.view(np.float32)[:, layout.weights_at :][:, : layout.width]
-                state = words.view(np.float32)[:, layout.state_at :][:, : layout.state_width]
-                table.upsert(fids, weights, state, words[:, layout.last_seen_at])
+            for rows in earlier.table(name).export_pieces():
+                table.upsert(rows.fids, rows.weights, rows.state, rows.last_seen_s)
                 on_progress()
 
 
@@ -117,17 +117,3 @@ def compared(table: Table, rows: TableDelta) -> tuple[I64, Bool]:
     live = table.rows
     compare_rows(live.reading, live.layout, fids, seen_s, weights, state, *scratch(), *result)
     return result
-
-
-def _pieces(table: Table, marks: U8 | None = None) -> Iterator[tuple[U64, U32]]:
-    """Yield copies of the IDs and whole rows (ps.kernels.layout) of a table, or only of its new rows."""
-    rows, stride = table.rows, table.rows.layout.stride
-    words, step = (
-        rows.arrays.meta[: rows.used * stride].reshape(-1, stride),
-        _PIECE_WORDS // stride + 1,
-    )
-    for at in range(0, rows.used, step):
-        piece = words[at : at + step]
-        piece = piece if marks is None else piece[marks[at : at + step] == _NEW]
-        piece = piece[piece[:, rows.layout.epoch_at] != FREE_EPOCH]
-        yield piece.view(np.uint64)[:, 0], piece

@@ -10,7 +10,7 @@ from trilith.ps.block.block import TableDelta
 from trilith.ps.block.header import fold_onto_base
 from trilith.ps.dense_slices import join_deltas
 from trilith.ps.store.base_reader import BaseReader
-from trilith.ps.store.block_file import read_block, read_in_pieces
+from trilith.ps.store.block_file import read_in_pieces
 from trilith.ps.store.names import block_name
 from trilith.ps.store.rows import BUCKETS, BucketRange, bucket_ranges, in_buckets, newest
 
@@ -40,11 +40,6 @@ class ChainReader:
         self._models = {} if models is None else models
         if self.base is not None and chain.base is not None:
             self._check_model(self.base.name, chain.base, self.base.model)
-
-    def blocks(self) -> Iterator[Block]:
-        """Yield the shard's incremental updates in order, reading and verifying each on demand."""
-        for number, at in enumerate(self.chain.blocks):
-            yield self._checked(read_block(self._location, self.chain.shard, at), number)
 
     def pieces(
         self, on_read: Callable[[int], None] = lambda _: None

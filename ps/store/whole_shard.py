@@ -31,8 +31,8 @@ def read_shard_pieces(
     if reader.base is not None:
         head = reader.base.header
         yield from (rows_piece(first, {name: rows}) for name, rows in reader.base.rows(*buckets))
-    for block in reader.blocks():
+    for block, pieces in reader.pieces():
         head = fold_onto_base(head, block)
-        yield rows_piece(first, block.tables)
+        yield from (rows_piece(first, {name: rows}) for name, rows in pieces)
     assert head is not None  # noqa: S101  # a chain that leads somewhere has a file
     yield last_piece(head)

@@ -25,7 +25,7 @@ from trilith.ps.store.restore import restore_shards
 def use_small_pieces(monkeypatch):
     monkeypatch.setattr(codec, "PIECE_BYTES", 100)
     monkeypatch.setattr(block_file, "PIECE_BYTES", 100)
-    monkeypatch.setattr(rollback, "_PIECE_WORDS", 50)
+    monkeypatch.setattr(rollback, "_PIECE_ROWS", 7)
 
 
 def rows_of(block):
