@@ -28,7 +28,7 @@ NAMES = (
     "startup",
     "loop",
     "table",
-    "scale",
+    "table_growth",
     "train",
     "quality",
     "sources",

@@ -24,15 +24,17 @@ class Usage:
     """The resources that all descendants, such as those of a Ray cluster, have used since this object was created.
 
     peak_bytes: The largest sampled sum of proportional set sizes, which counts a shared page once.
+    shared: If False, count only private memory, which is cheap enough to read in every sample.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, *, shared: bool = True) -> None:
+        self._shared = shared
         self.peak_bytes = 0
         self._by_process: dict[psutil.Process, float] = {}
         self._times_s: list[float] = []
         self._totals_s: list[float] = []
         self._memory_due_s = 0.0
-        self._sample()
+        self.sample()
 
     def run(self, command: Sequence[str], timeout_s: float) -> str:
         """Run a command, and return its output. Raises RuntimeError if it fails or times out."""
@@ -42,7 +44,7 @@ class Usage:
                 try:
                     while (code := process.poll()) is None and time.monotonic() < deadline_s:
                         time.sleep(_INTERVAL_S)
-                        self._sample()
+                        self.sample()
                 finally:
                     if process.poll() is None:
                         _kill_tree(psutil.Process(process.pid))
@@ -58,7 +60,8 @@ class Usage:
         before, after = np.interp([begin_s, end_s], self._times_s, self._totals_s)
         return float(after - before)
 
-    def _sample(self) -> None:
+    def sample(self) -> None:
+        """Take a sample. run() does so regularly."""
         processes = psutil.Process().children(recursive=True)
         for process in processes:
             with suppress(psutil.NoSuchProcess):
@@ -66,11 +69,14 @@ class Usage:
                 self._by_process[process] = times.user + times.system
         self._times_s.append(time.time())
         self._totals_s.append(sum(self._by_process.values()))
-        if time.monotonic() >= self._memory_due_s:
+        if not self._shared or time.monotonic() >= self._memory_due_s:
             began_s, total = time.thread_time(), 0
             for process in processes:
                 with suppress(psutil.NoSuchProcess):
-                    total += process.memory_full_info().pss
+                    if self._shared:
+                        total += process.memory_full_info().pss
+                    else:
+                        total += (info := process.memory_info()).rss - info.shared
             self.peak_bytes = max(self.peak_bytes, total)
             self._memory_due_s = time.monotonic() + (time.thread_time() - began_s) / _MEMORY_SHARE
 
