@@ -11,7 +11,7 @@ import resource
 from pathlib import Path, PurePosixPath
 from typing import TYPE_CHECKING
 
-from trilith.base.system import usable_cpus
+from trilith.base.system import physical_memory_bytes, usable_cpus
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -47,6 +47,16 @@ def free_memory_share(root: Path = _ROOT) -> float:
 def free_memory_bytes(root: Path = _ROOT) -> int:
     """Return how much more memory this process and its children may use, or 0 if it is unknown."""
     return max(0, min((free for free, _ in _memory_limits(root)), default=0))
+
+
+def memory_limit_bytes(root: Path = _ROOT) -> int:
+    """Return the memory of this process's container, or else of its machine."""
+    return min((limit for _, limit in _memory_limits(root)), default=physical_memory_bytes())
+
+
+def mapped_bytes(root: Path = _ROOT) -> int:
+    """Return the address space that this process has mapped, or 0 if it is unknown."""
+    return sum(map(int, _words(root / "proc/self/statm")[:1])) * resource.getpagesize()
 
 
 def address_space_limit(root: Path = _ROOT) -> int | None:

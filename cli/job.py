@@ -65,6 +65,7 @@ def validate(
     from trilith.job.opening.join import awaits_first_events
     from trilith.job.opening.source import NoSource
     from trilith.job.planner import resolve
+    from trilith.job.replica_memory import check_replica_memory
     from trilith.job.schema.document import ErrorLocations
     from trilith.ps.store.resume import ResumeSpec
 
@@ -78,6 +79,7 @@ def validate(
             plan, missing = resolve(job, source=NoSource(), store=store), error
         fitted = check_plan(plan, ResumeSpec(None, tuple(reset or ())))
         check_feedback_path(job, ErrorLocations(job.document))
+        check_replica_memory(fitted.plan, fitted.rows or {}, ErrorLocations(job.document))
         screen = console(quiet=as_json)
         _show(screen, fitted.plan, job.settings.model)
         for line in (*fitted.changes, *fitted.plan.warnings):

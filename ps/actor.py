@@ -5,10 +5,11 @@ from __future__ import annotations
 import socket
 import threading
 from concurrent.futures import ThreadPoolExecutor
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Any
 
 from trilith.base.clock import SystemClock
+from trilith.base.machine import memory_limit_bytes
 from trilith.base.rpc.tracing import start_tracing
 from trilith.ps.net.data_server import ShardDataServer
 from trilith.ps.net.remote import RemoteShard
@@ -16,6 +17,7 @@ from trilith.ps.server.concurrent_shard import ShardServerLimits
 from trilith.ps.server.shard_server import ShardServer
 from trilith.ps.server.unattended import UnattendedEpochs
 from trilith.ps.store.opening import open_location
+from trilith.ps.table.memory import rows_budget
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -37,6 +39,7 @@ class ShardActorSpec:
     instance: The instance name, such as shard-3.1. store: The checkpoint store's URL. access: Token and TLS.
     listen: The address to bind, by default the node's IP address in Ray. tracing: See start_tracing.
     seal_every_s: The sync interval to use while the coordinator is absent. None disables this fallback.
+    memory_bytes: The memory that the job has reserved for this process.
     """
 
     instance: str
@@ -46,6 +49,7 @@ class ShardActorSpec:
     limits: ShardServerLimits = field(default_factory=ShardServerLimits)
     tracing: TracingSection | None = None
     seal_every_s: float | None = None
+    memory_bytes: int | None = None
 
 
 class ShardActor:
@@ -59,6 +63,7 @@ class ShardActor:
         start_tracing(spec.tracing, spec.instance)
         clock, access = SystemClock(), spec.access
         self._stopped = threading.Event()
+        memory_bytes = min(filter(None, (spec.memory_bytes, memory_limit_bytes())))
         self._host = ShardServer(
             spec.instance,
             open_store=lambda: open_location(spec.store),
@@ -67,7 +72,7 @@ class ShardActor:
             ),
             clock=clock,
             node=f"{socket.gethostname()} ({ip})",
-            limits=spec.limits,
+            limits=replace(spec.limits, rows_bytes=rows_budget(memory_bytes)),
         )
         self._server = ShardDataServer(
             self._host, token=access.token, tls=access.tls, host=spec.listen or ip

@@ -23,6 +23,7 @@ if TYPE_CHECKING:
     from trilith.ps.progress import Progress
     from trilith.ps.stream import Span
     from trilith.ps.table import Table
+    from trilith.ps.table.budget import MemoryBudget
 
 # The rows to scan for expiry for each single example.
 _SCANNED_ROWS = 64
@@ -96,9 +97,14 @@ class ShardSteps:
     """
 
     def __init__(
-        self, table: Table, dense: DenseStore, progress: Progress, example: ExamplePush
+        self,
+        table: Table,
+        dense: DenseStore,
+        progress: Progress,
+        budget: MemoryBudget,
+        example: ExamplePush,
     ) -> None:
-        self._table, self._dense, self._progress = table, dense, progress
+        self._table, self._dense, self._progress, self._budget = table, dense, progress, budget
         self._stepper = ExampleStepper(
             table, example, dense.lend(example.dense), _beside(dense, example)
         )
@@ -122,7 +128,9 @@ class ShardSteps:
     def learn(self, event_ts_us: int, statistics: Mapping[str, F32] | None = None) -> float:
         """Train on the example, and return its prediction before that. Raises TableFullError."""
         progress = self._progress
+        self._budget.before_push()
         prediction = self._stepper.learn(progress.now_s(event_ts_us), progress.salt())
+        self._budget.after_push()
         if statistics:
             self._dense.apply(statistics)
         progress.records += 1

@@ -24,6 +24,7 @@ from trilith.ps.progress import Progress
 from trilith.ps.shard_spec import ShardSpec
 from trilith.ps.state.tables import StateTables
 from trilith.ps.table import Table
+from trilith.ps.table.budget import MemoryBudget
 from trilith.ps.weights import ShardWeights
 
 if TYPE_CHECKING:
@@ -49,13 +50,14 @@ class Shard:
 
     A shard either trains (push, seal) or replicates another shard (load, adopt, apply). promote() switches it
     from replicating to training. Its state depends only on the stream, not on sharding or restores. The
-    exception is eviction from a full table, which depends on the memory layout.
+    exception is a full table or shard, whose rows depend on the memory layout.
     """
 
     def __init__(self, spec: ShardSpec, *, generation: int = 0) -> None:
         self.spec = spec
         self._tables = {table.name: Table(table, seed=spec.seed) for table in spec.tables}
         self._state = StateTables(self._tables)
+        self.budget = MemoryBudget(self._tables.values(), spec.memory_bytes, evicts=spec.evicts)
         self._dense = DenseStore(spec.dense, spec.seed)
         self._progress = Progress(generation)
         self._sealing: Block | None = None
@@ -115,6 +117,7 @@ class Shard:
             self.table(name).check_update(update, now_s=now_s)
         self._dense.check(push.dense)
 
+        self.budget.before_push()
         salt = self._progress.salt()
         created = rejected = 0
         for key, given in sorted(push.rows.items()):
@@ -158,6 +161,7 @@ class Shard:
             table.check(examples.vectors, now_s=now_s)
             vectors = self._current(examples.table, examples.vectors, examples.origin)
             examples = replace(examples, vectors=vectors)
+        self.budget.before_push()
         probabilities = learn_checked(
             table,
             self._dense,
@@ -172,7 +176,9 @@ class Shard:
 
     def steps(self, example: ExamplePush) -> ShardSteps:
         """Begin a run of single examples, which costs far less than a push for each. Needs the Kalman optimizer."""
-        return ShardSteps(self.table(example.table), self._dense, self._progress, example)
+        return ShardSteps(
+            self.table(example.table), self._dense, self._progress, self.budget, example
+        )
 
     def _current(self, table: str, gradients: RowGradients, origin: Origin | None) -> RowGradients:
         """Correct the gradients for staleness if other pushes were applied since their weights were pulled."""
@@ -198,6 +204,7 @@ class Shard:
         self._progress.advance(push.spans, push.generation, push.event_ts_us, push.ingest_us)
         budget_rows = max(_EXPIRY_FLOOR_ROWS, _EXPIRY_ROWS_PER_FID * fids)
         self.expire(self._progress.now_s(push.event_ts_us), budget_rows)
+        self.budget.after_push()
 
     def expire(self, now_s: int, budget_rows: int) -> dict[str, int]:
         """Remove expired rows, scanning at most budget_rows per table. Return the counts by table."""

@@ -21,6 +21,7 @@ class ShardSpec:
     seed: Determines every initial weight, together with the names and feature IDs.
     features: Optional descriptions of the features and dense variables, which are saved in checkpoints.
     recipe: The model recipe as JSON, which is also saved in checkpoints. Shards never read it.
+    memory_bytes: The limit for all rows. evicts: Whether all tables evict at that limit (ps.table.budget).
     """
 
     model: str
@@ -30,6 +31,8 @@ class ShardSpec:
     seed: int = 0
     features: Features | None = None
     recipe: str | None = None
+    memory_bytes: int | None = None
+    evicts: bool = False
 
     def __post_init__(self) -> None:
         names = [table.name for table in self.tables]

@@ -19,6 +19,7 @@ class ShardStatus:
     gradient_delay: The moving average of the number of pushes between a batch's pull and its push.
     event_time_spread_s: The moving average of the event-time gap between the slowest and fastest worker.
     batches_behind: The number of batches trained without count or history features because a worker lagged.
+    memory_fill: The share of memory_limit_bytes in use. memory_full_in_s: The time left, if the shard grows.
     """
 
     shard: int
@@ -34,6 +35,9 @@ class ShardStatus:
     gradient_delay: float = 0.0
     event_time_spread_s: float = 0.0
     batches_behind: int = 0
+    memory_limit_bytes: int | None = None
+    memory_fill: float = 0.0
+    memory_full_in_s: float | None = None
 
 
 @dataclass(frozen=True, slots=True)

@@ -197,7 +197,14 @@ ROWS: dict[str, tuple[Graph, ...]] = {
                 "rejected": "sum(rate(trilith_table_occurrences_refused_total{}[t]))",
             },
         ),
-        Graph("Memory", "bytes", {"shard {{shard}}": "trilith_shard_memory_bytes{}"}),
+        Graph(
+            "Memory",
+            "bytes",
+            {
+                "shard {{shard}}": "trilith_shard_memory_bytes{}",
+                "limit {{shard}}": "trilith_shard_memory_limit_bytes{}",
+            },
+        ),
         Graph(
             "Pushes per second",
             "short",

@@ -406,6 +406,9 @@ class ShardStatus(google.protobuf.message.Message):
     GRADIENT_DELAY_FIELD_NUMBER: builtins.int
     EVENT_TIME_SPREAD_S_FIELD_NUMBER: builtins.int
     BATCHES_BEHIND_FIELD_NUMBER: builtins.int
+    MEMORY_LIMIT_BYTES_FIELD_NUMBER: builtins.int
+    MEMORY_FILL_FIELD_NUMBER: builtins.int
+    MEMORY_FULL_IN_S_FIELD_NUMBER: builtins.int
     shard: builtins.int
     generation: builtins.int
     epoch: builtins.int
@@ -422,6 +425,10 @@ class ShardStatus(google.protobuf.message.Message):
     """Shard 0 only: the recent mean gap in event time between the slowest and the fastest worker."""
     batches_behind: builtins.int
     """Shard 0 only: batches that got no statistics or histories, because their worker was behind the others."""
+    memory_limit_bytes: builtins.int
+    """The memory limit for the shard's rows, the share of it in use, and the time left if the shard grows."""
+    memory_fill: builtins.float
+    memory_full_in_s: builtins.float
     @property
     def positions(self) -> google.protobuf.internal.containers.ScalarMap[builtins.str, builtins.int]: ...
     def __init__(
@@ -440,9 +447,17 @@ class ShardStatus(google.protobuf.message.Message):
         gradient_delay: builtins.float = ...,
         event_time_spread_s: builtins.float = ...,
         batches_behind: builtins.int = ...,
+        memory_limit_bytes: builtins.int | None = ...,
+        memory_fill: builtins.float = ...,
+        memory_full_in_s: builtins.float | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["_standby_epoch", b"_standby_epoch", "standby_epoch", b"standby_epoch"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["_standby_epoch", b"_standby_epoch", "allocated_bytes", b"allocated_bytes", "batches_behind", b"batches_behind", "epoch", b"epoch", "event_time_spread_s", b"event_time_spread_s", "event_ts_us", b"event_ts_us", "generation", b"generation", "gradient_delay", b"gradient_delay", "positions", b"positions", "pushes_applied", b"pushes_applied", "pushes_repeated", b"pushes_repeated", "rows", b"rows", "shard", b"shard", "standby_epoch", b"standby_epoch"]) -> None: ...
+    def HasField(self, field_name: typing.Literal["_memory_full_in_s", b"_memory_full_in_s", "_memory_limit_bytes", b"_memory_limit_bytes", "_standby_epoch", b"_standby_epoch", "memory_full_in_s", b"memory_full_in_s", "memory_limit_bytes", b"memory_limit_bytes", "standby_epoch", b"standby_epoch"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["_memory_full_in_s", b"_memory_full_in_s", "_memory_limit_bytes", b"_memory_limit_bytes", "_standby_epoch", b"_standby_epoch", "allocated_bytes", b"allocated_bytes", "batches_behind", b"batches_behind", "epoch", b"epoch", "event_time_spread_s", b"event_time_spread_s", "event_ts_us", b"event_ts_us", "generation", b"generation", "gradient_delay", b"gradient_delay", "memory_fill", b"memory_fill", "memory_full_in_s", b"memory_full_in_s", "memory_limit_bytes", b"memory_limit_bytes", "positions", b"positions", "pushes_applied", b"pushes_applied", "pushes_repeated", b"pushes_repeated", "rows", b"rows", "shard", b"shard", "standby_epoch", b"standby_epoch"]) -> None: ...
+    @typing.overload
+    def WhichOneof(self, oneof_group: typing.Literal["_memory_full_in_s", b"_memory_full_in_s"]) -> typing.Literal["memory_full_in_s"] | None: ...
+    @typing.overload
+    def WhichOneof(self, oneof_group: typing.Literal["_memory_limit_bytes", b"_memory_limit_bytes"]) -> typing.Literal["memory_limit_bytes"] | None: ...
+    @typing.overload
     def WhichOneof(self, oneof_group: typing.Literal["_standby_epoch", b"_standby_epoch"]) -> typing.Literal["standby_epoch"] | None: ...
 
 Global___ShardStatus: typing_extensions.TypeAlias = ShardStatus

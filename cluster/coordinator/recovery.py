@@ -14,7 +14,7 @@ from trilith.ps.store.opening import open_location
 from trilith.ps.store.resume import Restorer, ResumeSpec
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Mapping, Sequence
 
     from trilith.cluster.coordinator.checkpoint_store import CheckpointStore
     from trilith.cluster.coordinator.warm_start import WarmStart
@@ -51,6 +51,7 @@ class FittedPlan:
     plan: Plan
     changes: tuple[str, ...] = ()
     start: WarmStart | None = None
+    rows: Mapping[str, int] | None = None  # of each table in the checkpoint
 
 
 def fit_plan(plan: Plan, catalog: CheckpointCatalog, wanted: ResumeSpec) -> FittedPlan:
@@ -74,9 +75,10 @@ def fit_plan(plan: Plan, catalog: CheckpointCatalog, wanted: ResumeSpec) -> Fitt
     if now is None or listed is None:
         return FittedPlan(fitted)
     if before is None:
-        return FittedPlan(fitted, (_BY_PLACE,))
+        return FittedPlan(fitted, (_BY_PLACE,), rows=stored.rows)
     in_file = [one.name for one in listed]
-    return FittedPlan(fitted, tuple(describe_changes(before, now, in_file, wanted.reset)))
+    changes = tuple(describe_changes(before, now, in_file, wanted.reset))
+    return FittedPlan(fitted, changes, rows=stored.rows)
 
 
 def with_pinned_encoders(plan: Plan) -> Plan:

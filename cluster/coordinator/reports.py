@@ -48,6 +48,7 @@ Kind = Literal[
     "predictions",
     "quality",
     "loop",
+    "memory",
 ]
 
 

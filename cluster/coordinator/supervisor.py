@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import threading
+from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from trilith.base.errors import PsError
 from trilith.base.units import Routine
 from trilith.cluster.coordinator.leaders import live_processes
+from trilith.cluster.coordinator.memory import MemoryForecast
 from trilith.cluster.coordinator.pace import poll_s
 
 if TYPE_CHECKING:
@@ -44,6 +46,7 @@ class Supervisor:
         self._stepped = threading.Event()
         # When the next poll of a job with many shards is due, unless the routing table changes from this version.
         self._poll_due: tuple[float, tuple[int, int] | None] = (0.0, None)
+        self.memory = MemoryForecast(job.notify)
         self.seen: dict[str, ShardServerStatus] = {}
 
     def suspect(self, shards: Iterable[int]) -> None:
@@ -141,8 +144,11 @@ class Supervisor:
             for name, status in said.results.items()
             if self._leadership.admits(there[name].instance, status)
         }
-        for status in fit.values():
+        for name, status in fit.items():
             job.record(status)
+            if status.role == "leading" and status.status is not None:
+                forecast = self.memory.observe(status.status, job.clock.monotonic_s())
+                fit[name] = replace(status, status=forecast)
         # Keep the previous status of processes that did not respond.
         late = {name: self.seen[name] for name in said.errors if name in self.seen}
         self.seen = {**late, **fit}

@@ -190,6 +190,7 @@ class RunningJob:
             batches_dropped=0 if stream is None else stream.batches_dropped,
             underperformance=self._underperformance(status.shards),
             loop_problem=self._loop_problem(),
+            evicts=plan.shards[0].evicts,
         )
 
     def _loop_problem(self, final: ProgressiveMetrics | None = None) -> LoopProblem | None:
@@ -300,7 +301,8 @@ class RunningJob:
             with suppress(PsError):
                 now = led.instance.port.hello().status
                 if now is not None:
-                    known[shard] = now
+                    now_s = self.coordinator.job.clock.monotonic_s()
+                    known[shard] = self.coordinator.supervisor.memory.observe(now, now_s)
         return self.progress([*known.values()], ended=ended, stopped=not ended)
 
     def digest(self) -> str:

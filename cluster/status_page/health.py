@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from trilith.cluster.coordinator.memory import memory_problem
 from trilith.cluster.coordinator.reports import Problem
 from trilith.cluster.status_page.causes import in_order
 from trilith.cluster.status_page.learning_health import of_learning
@@ -38,6 +39,7 @@ def problems_of(job: JobSnapshot) -> list[Problem]:
             *_of_store(job),
             *(problem for rule in _RULES for problem in rule(job)),
             *_of_requests(job.lately),
+            *(() if job.evicts else filter(None, map(memory_problem, job.status.shards))),
             *_of_loop(job),
             *_of_predictions(job),
             *_of_quality(job),

@@ -254,12 +254,14 @@ def _shards(job: JobSnapshot) -> Iterator[Metric]:
     yield _gauge(
         "shard_rows", "Embedding rows in a shard.", [((one.shard,), one.rows) for one in shards], by
     )
-    yield _gauge(
-        "shard_memory_bytes",
-        "Memory allocated for a shard's tables.",
-        [((one.shard,), one.allocated_bytes) for one in shards],
-        by,
-    )
+    for name, field, text in (
+        ("bytes", "allocated_bytes", "Memory allocated for a shard's tables."),
+        ("limit_bytes", "memory_limit_bytes", "The memory limit for a shard's rows."),
+        ("fill_ratio", "memory_fill", "The share of its memory limit that a shard uses."),
+        ("full_in_seconds", "memory_full_in_s", "Time until a growing shard reaches its limit."),
+    ):
+        samples = [((one.shard,), getattr(one, field)) for one in shards]
+        yield _gauge(f"shard_memory_{name}", text, samples, by)
     yield _counter(
         "shard_pushes",
         "Gradient pushes that a shard received: applied, or ignored as repeats.",
@@ -287,7 +289,7 @@ def _tables(tables: Mapping[int, Sequence[TableStatus]]) -> Iterator[Metric]:
         ("rows_admitted", "Rows created for new IDs."),
         ("rows_expired", "Rows removed because their ID was not seen within its TTL."),
         ("rows_evicted", "Rows evicted because the table was full."),
-        ("occurrences_refused", "Occurrences of IDs that the admission filter rejected."),
+        ("occurrences_refused", "Occurrences of IDs rejected by admission or the memory limit."),
     ):
         yield _counter(f"table_{name}", text, of(name), by)
 

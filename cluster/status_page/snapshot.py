@@ -60,3 +60,4 @@ class JobSnapshot:
     lately: RequestCounts = field(default_factory=RequestCounts)
     underperformance: Underperformance | None = None
     loop_problem: LoopProblem | None = None
+    evicts: bool = False  # if so, full shards are intended

@@ -74,6 +74,8 @@ def train_section(job: LoadedJob, errors: ErrorLocations, *, timed: bool) -> Tra
         )
     if train.max_wait_s < 1:
         errors.reject(("train", "max_wait"), f"found {train.max_wait_s:g}s; set it to 1s or more")
+    if train.memory_bytes == 0:
+        errors.reject(("train", "memory"), "the limit must be above 0, such as 8GiB")
     if train.max_jump_s == 0:
         errors.reject(("train", "max_jump"), "the limit must be above 0, or null for any jump")
     stages, source = job.settings.stages, job.settings.source

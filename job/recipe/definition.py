@@ -30,7 +30,7 @@ _INNER_KEYS = {
 # The keys of `train` and `serve` that suit any model.
 _HOW_TO_RUN = {
     *("quarantine", "workers", "standbys", "prefetch_batches", "max_drift", "max_wait"),
-    "active_workers",
+    *("active_workers", "memory", "on_full"),
     "random_share",
 }
 

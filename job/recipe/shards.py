@@ -103,6 +103,8 @@ def shard_specs(
             dense=tuple(dense),
             seed=job.settings.train.seed,
             features=described,
+            memory_bytes=job.settings.train.memory_bytes,
+            evicts=job.settings.train.on_full == "evict",
             recipe=msgspec.json.encode(defaults.recipe).decode(),
         )
     with errors.located_at("train", "shards"):
@@ -221,11 +223,6 @@ def _table_spec(
 
 
 def _check_table(section: TableSection, path: KeyPath, errors: ErrorLocations) -> None:
-    if section.on_full == "evict" and section.capacity_rows is None:
-        errors.reject(
-            (*path, "on_full"),
-            "found evict, but the table has no limit; add capacity_rows, or leave on_full out",
-        )
     if section.admission_window_s is None:
         return
     if section.admission_window_s < 2:

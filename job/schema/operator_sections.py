@@ -60,7 +60,10 @@ class ResourcesSection:
 
     num_cpus: float = key("CPU cores to reserve.", 2, ge=0, le=1_024, default=1.0)
     memory_bytes: Size | None = key(
-        "Memory to reserve. null: no reservation.", "16GiB", name="memory", default=None
+        "Memory to reserve. A shard derives its memory limit from it. null: no reservation.",
+        "16GiB",
+        name="memory",
+        default=None,
     )
     custom: dict[Text, Annotated[float, bounded(gt=0, le=1e9)]] = key(
         "Ray custom resources to reserve, by name. Use them to place a process on particular machines.",

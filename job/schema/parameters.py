@@ -172,7 +172,7 @@ class TableSection:
     )
     on_full: Literal["error", "evict"] = key(
         "What to do when the table reaches capacity_rows: stop with an error, or evict the least "
-        "recently seen embeddings.",
+        "recently seen embeddings. evict also applies at the memory limit of a shard.",
         "evict",
         default="error",
     )

@@ -3,7 +3,7 @@
 from pathlib import Path
 from typing import Annotated, Literal
 
-from trilith.base.section import Count, Duration, Text, bounded, key, section, written_as
+from trilith.base.section import Count, Duration, Size, Text, bounded, key, section, written_as
 from trilith.model.label_delay import LabelDelay
 from trilith.worker.alignment import MAX_WAIT_S
 from trilith.worker.metrics.spec import MetricsSpec
@@ -95,6 +95,18 @@ class TrainSection:
         default=None,
     )
     shards: int = key("Number of shards that hold the embeddings.", 2, ge=1, le=1_024, default=1)
+    memory_bytes: Size | None = key(
+        "Memory limit for the embeddings and other per-ID state of each shard. null: derived from "
+        "`cluster.resources.shard.memory`, the container or the machine.",
+        "8GiB",
+        name="memory",
+        default=None,
+    )
+    on_full: Literal["refuse", "evict"] = key(
+        "What a shard does at its memory limit: refuse new IDs, or evict the least recently seen IDs.",
+        "evict",
+        default="refuse",
+    )
     seed: int = key("Random seed for the initial weights.", 7, ge=0, lt=1 << 63, default=1)
     metrics: MetricsSpec = key(
         "Metrics to compute during training.",

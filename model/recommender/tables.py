@@ -19,7 +19,7 @@ layouts.
 
 from __future__ import annotations
 
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from typing import TYPE_CHECKING, NamedTuple
 
 import numpy as np
@@ -41,8 +41,6 @@ TRAILS, LOGINS = "@trails", "@logins"
 _DAY_S = 86_400.0
 HALF_LIVES_S = np.array([600.0, 7_200.0, _DAY_S, 14 * _DAY_S, np.inf])
 BEST_ITEMS = 128
-# Wide rows would otherwise reserve hundreds of gigabytes of address space.
-_MOST_WORDS = 1 << 34
 # History entries store a weight as a byte: 128, plus 8 for each doubling.
 _UNIT_CODE, _CODES_PER_DOUBLING = 128, 8
 
@@ -170,17 +168,13 @@ class RecommenderState:
         has_seen = self.hides or not self.repeats
         of_guests += [state_table(TRAILS, 2, Overwrite(), guests)] if has_seen else []
         history_rule = MoveHistories() if guests else AddToHistory()
-        tables = [
+        return [
             state_table(USERS, self.history_width, history_rule, users),
             *(of_guests if guests else []),
             *([state_table(SEEN, 1, Overwrite(), users)] if has_seen else []),
             state_table(NEIGHBORS, merges.LIST_HEAD + 3 * self.neighbors, AddNeighbors(), items),
             state_table(ITEMS, 2 * (merges.COUNTS + len(HALF_LIVES_S)), AddDecayed(), items),
             state_table(BEST, 4 * BEST_ITEMS, KeepBest(), items),
-        ]
-        return [
-            replace(one, capacity_rows=min(_MOST_WORDS // one.width, (1 << 31) - 1))
-            for one in tables
         ]
 
     def item_fids(self, identities: I64) -> U64:

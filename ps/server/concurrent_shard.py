@@ -60,6 +60,7 @@ class ShardServerLimits:
 
     has_readers, has_store: If False, no blocks are kept for that purpose.
     rollback_bytes: A rollback up to this size is published as a block, however small the shard is.
+    rows_bytes: The default memory limit for rows. is_shared: Whether all shards divide it among them.
     """
 
     log_bytes: int = 256 << 20
@@ -69,6 +70,8 @@ class ShardServerLimits:
     has_readers: bool = True
     has_store: bool = True
     rollback_bytes: int = 64 << 20
+    rows_bytes: int | None = None
+    is_shared: bool = False
 
 
 class ConcurrentShard:
@@ -95,6 +98,8 @@ class ConcurrentShard:
         self._where = where
         self._limits = limits
         self._shard = shard
+        if limits.rows_bytes and shard.budget.limit_bytes is None:
+            shard.budget.limit_bytes = limits.rows_bytes // (shards if limits.is_shared else 1)
         self._lock = FairLock()
         self._sealing = threading.Lock()
         self._is_leading = False
@@ -450,6 +455,8 @@ def _poll(shard: Shard, aligner: SharedAligner) -> RecentShardStatus:
             gradient_delay=shard.gradient_delay,
             event_time_spread_s=spread_s,
             batches_behind=batches_behind,
+            memory_limit_bytes=shard.budget.limit_bytes,
+            memory_fill=shard.budget.fill,
         ),
         shard.owners().get(_ROLLBACK, 0),
     )

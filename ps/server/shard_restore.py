@@ -5,10 +5,13 @@ from __future__ import annotations
 import logging
 from typing import TYPE_CHECKING
 
-from trilith.base.errors import NoCheckpointError
+from trilith.base.errors import NoCheckpointError, SpecError
+from trilith.base.formatting import size
+from trilith.base.machine import memory_limit_bytes
 from trilith.ps.shard import Shard
 from trilith.ps.store.catalog import CheckpointCatalog
 from trilith.ps.store.resume import Restorer
+from trilith.ps.table.memory import row_bytes
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -23,6 +26,7 @@ logger = logging.getLogger(__name__)
 
 # Used only for resharding, which a shard server never does.
 _MEMORY_BYTES = 64 << 20
+_LIBRARIES_BYTES = 256 << 20
 
 
 def restored_shard(
@@ -39,6 +43,12 @@ def restored_shard(
     """
     if manifest is None:
         return Shard(spec)
+    needed = sum(manifest.rows.get(one.name, 0) * row_bytes(one) for one in spec.tables) // shards
+    if needed + _LIBRARIES_BYTES > (limit := memory_limit_bytes()):
+        raise SpecError(
+            f"shard {spec.shard} has {size(needed)} of rows, too much for a container or machine with "
+            f"{size(limit)}; give it more memory, or use more shards on a cluster"
+        )
     location = store()
     restoring = Restorer(location, CheckpointCatalog(location), _notify, _MEMORY_BYTES)
     [shard] = restoring.restore(manifest, [spec], shards, row_filter, on_progress)

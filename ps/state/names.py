@@ -43,12 +43,9 @@ def name_tables(ttl_s: Mapping[int, int | None]) -> list[TableSpec]:
         embedding.
     """
     from trilith.ps.state.tables import state_table
-    from trilith.ps.table.spec import DEFAULT_CAPACITY_ROWS
 
     first, *others = (state_table(*one, AttachToEmbedding(), ttl_s) for one in _WIDTHS.items())
-    # Each table reserves as much address space as the first.
-    floats = DEFAULT_CAPACITY_ROWS * first.width
-    return [first, *(replace(t, capacity_rows=floats // t.width, on_full="evict") for t in others)]
+    return [first, *(replace(t, on_full="evict") for t in others)]
 
 
 def name_tables_in(tables: Iterable[str]) -> list[str]:

@@ -39,7 +39,7 @@ def keep_embeddings(table: Table, fids: U64, now_s: int) -> None:
     from trilith.ps.table.capacity import make_room
 
     table.advance_clock(now_s)
-    rows, fids = table.rows, as_fids(fids)
+    rows, fids = table.rows, as_fids(fids[table.rows.accepted(fids)])
     if table.spec.on_full == "error":
         make_room(rows, fids)
     removed = rows.room_for_removals(rows.most_removals(fids.size))
@@ -110,7 +110,8 @@ class StateTables:
                 _attach(table, fids[due], rows[due], now_s)
             elif isinstance(rule, LabelCounts):
                 add_label_counts(table, fids, rows, now_s)
-            elif fids.size:
+            elif (fids := fids[taken := table.rows.accepted(fids)]).size:
+                rows = rows[taken]
                 if isinstance(rule, EntryRule):
                     fids, places = np.unique(fids, return_inverse=True)
                     entries, rows = np.array(rows), table.pull(fids)

@@ -71,7 +71,7 @@ def filtered_arguments(
     arguments = [
         rows.arrays,
         rows.layout,
-        rows.policies,
+        rows.training_policies(),
         fids,
         for_kernel(examples.offsets),
         order.steps,
@@ -127,7 +127,7 @@ def learn_stepwise(
     logistic.learn_logistic(
         rows.arrays,
         rows.layout,
-        rows.policies,
+        rows.training_policies(),
         fids,
         for_kernel(examples.offsets),
         order.steps,

@@ -3,15 +3,23 @@
 from __future__ import annotations
 
 import logging
+import math
 from functools import cache
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
 from trilith.base.errors import SpecError
-from trilith.base.machine import address_space_limit
-from trilith.base.system import anonymous_memory, commit_pages, discard_pages, prefer_huge_pages
-from trilith.ps.table.spec import DEFAULT_CAPACITY_ROWS, TableSpec
+from trilith.base.machine import address_space_limit, mapped_bytes
+from trilith.base.system import (
+    anonymous_memory,
+    commit_pages,
+    discard_pages,
+    physical_memory_bytes,
+    prefer_huge_pages,
+)
+from trilith.ps.kernels.layout import row_layout
+from trilith.ps.table.spec import MAX_CAPACITY_ROWS, TableSpec
 
 if TYPE_CHECKING:
     import numpy.typing as npt
@@ -23,13 +31,35 @@ HUGE_PAGE_BYTES = 2 << 20
 _TABLES = 64
 # A row's key, times and index entries, at most.
 _ROW_OVERHEAD_BYTES = 64
+_INDEX_BYTES = 8
+# Half of the address space of x86-64.
+_ADDRESS_POOL_BYTES = 1 << 46
+_LEAST_RESERVED_BYTES = 8 << 30
+# Libraries, batches, the block log, unsaved blocks and compaction; and the peak per byte of rows.
+_PROCESS_BYTES, _PEAK = 3 << 29, 1.3
 
 
-def reserved_rows(spec: TableSpec) -> int:
-    """Return how many rows a table can hold in this process, whose address space may be limited."""
-    rows = spec.capacity_rows or DEFAULT_CAPACITY_ROWS
-    is_configured = spec.capacity_rows is not None and not spec.is_state
-    if is_configured or (share := table_bytes()) is None:
+def row_bytes(spec: TableSpec) -> int:
+    """Return the memory of one row in a shard, with its index entry."""
+    return 4 * row_layout(spec.width, spec.state_width).stride + _INDEX_BYTES
+
+
+def rows_budget(process_bytes: int) -> int:
+    """Return how much of a process's memory its rows may take."""
+    return math.ceil(max(process_bytes - _PROCESS_BYTES, process_bytes / 4) / _PEAK)
+
+
+def reserved_rows(spec: TableSpec, each_bytes: int | None = None) -> int:
+    """Return the rows to reserve addresses for: by default, enough to fill the machine's memory.
+
+    each_bytes: The size of a row, by default in a shard. The result shrinks if addresses become scarce.
+    """
+    if spec.capacity_rows is not None:
+        return spec.capacity_rows
+    size = min(physical_memory_bytes(), (_ADDRESS_POOL_BYTES - mapped_bytes()) // _TABLES)
+    rows = max(size, _LEAST_RESERVED_BYTES) // (each_bytes or row_bytes(spec))
+    rows = min(rows, MAX_CAPACITY_ROWS - 2)  # a replica needs two spare row numbers
+    if (share := table_bytes()) is None:
         return rows
     return min(rows, share // (4 * (spec.width + spec.state_width) + _ROW_OVERHEAD_BYTES))
 

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import numpy as np
 
 from trilith.base.errors import TableFullError
-from trilith.ps.kernels import delta, expire, index, layout, sketch
+from trilith.ps.kernels import admit, delta, expire, index, layout, sketch
 from trilith.ps.table.arrays import as_fids, for_reading, reserve_arrays, scratch
 from trilith.ps.table.memory import commit, reserved_rows
 
@@ -24,6 +24,10 @@ _WORD_BYTES = 4
 _FIRST_REMOVALS = 1024
 # last_seen_s is an unsigned 32-bit integer, so the clock saturates instead of wrapping.
 _LAST_SECOND = (1 << 32) - 1
+# The rows sampled per eviction, so that evicted rows are among the oldest 6 %.
+_SAMPLED = 16
+# Admission arrays that give every slot the probability 0.
+_ALL_SLOTS, _NEVER = np.ones(1 << 16, np.uint8), np.array([0, 0, admit.ADMIT_WITH_PROBABILITY, 0.0])
 
 
 @dataclass(frozen=True, slots=True)
@@ -52,12 +56,14 @@ class TableRows:
     reading: A stable view of the arrays for lookups. epoch: The number of the model version in progress.
     removed: The feature IDs removed since the last model version, followed by spare capacity.
     recent: The cache of row numbers for per-example training (ps.kernels.example_rows), once that has begun.
+    is_closed: Whether training refuses new IDs (ps.table.budget).
     """
 
     __slots__ = (
         "arrays",
         "capacity_rows",
         "epoch",
+        "is_closed",
         "layout",
         "policies",
         "reading",
@@ -80,6 +86,7 @@ class TableRows:
         self.removed: U64 = np.empty(_FIRST_REMOVALS, dtype=np.uint64)
         self.epoch = np.uint32(1)
         self.recent: U64 | None = None
+        self.is_closed = False
 
     def __len__(self) -> int:
         return self.arrays.counters.item(index.LIVE)
@@ -119,7 +126,7 @@ class TableRows:
     @property
     def used(self) -> int:
         """The number of row positions that have ever been used, which form a prefix of the memory."""
-        return int(self.arrays.counters[index.NEXT_ROW])
+        return self.arrays.counters.item(index.NEXT_ROW)
 
     @property
     def clock_s(self) -> int:
@@ -179,6 +186,33 @@ class TableRows:
         if not self.with_state:
             self.arrays.counters[index.REMOVED] = 0
         return before - len(self)
+
+    def training_policies(self) -> SlotPolicies:
+        """Return the policies for kernels that admit new IDs."""
+        if not self.is_closed:
+            return self.policies
+        return self.policies._replace(admit_slot_policy=_ALL_SLOTS, admit_policies=_NEVER)
+
+    def accepted(self, fids: U64) -> Bool | slice:
+        """Return the index of the IDs that a state update may write, and count the others as refused."""
+        if not self.is_closed:
+            return slice(None)
+        known = self.contains(fids, self.clock_s)
+        self.arrays.counters[index.REJECTED] += fids.size - np.count_nonzero(known)
+        return known
+
+    def evict(self, count: int) -> None:
+        """Free the `count` least recently seen rows of an evenly spaced sample."""
+        at, counters, step = (
+            self.layout,
+            self.arrays.counters,
+            max(self.used // (_SAMPLED * count), 1),
+        )
+        rows = np.arange(hash((counters.item(index.EVICTED), len(self))) % step, self.used, step)
+        rows = rows[self.arrays.meta[rows * at.stride + at.epoch_at] != layout.FREE_EPOCH]
+        # The sort is stable, so that all CPUs choose the same rows.
+        oldest = self.arrays.meta[rows * at.stride + at.last_seen_at].argsort(kind="stable")[:count]
+        counters[index.EVICTED] += self.remove(self.arrays.keys[rows[oldest] * (at.stride // 2)])
 
     def most_removals(self, missing: Int) -> int:
         """Return an upper bound on the rows that expire or are evicted when `missing` new rows are inserted."""

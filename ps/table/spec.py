@@ -19,8 +19,6 @@ ServedAs = Literal["float32", "float16", "int8", "q2.13"]
 
 # Row numbers are 32 bits wide.
 MAX_CAPACITY_ROWS = (1 << 32) - 1
-# Without a configured capacity, address space (but no memory) is reserved for this many rows.
-DEFAULT_CAPACITY_ROWS = 1 << 28
 _MAX_POLICIES = 256  # numbered by a uint8
 _MAX_WIDTH = 4096
 # last_seen_s is an unsigned 32-bit number of seconds.
@@ -55,7 +53,7 @@ class TableSpec:
     """The configuration of a table with `width` 32-bit values per row, shared by the given feature slots.
 
     rule: An embedding table's optimizer, or a state table's merge rule. is_served: Whether replicas hold it.
-    capacity_rows: The maximum number of rows, by default as many as memory allows up to 2^28.
+    capacity_rows: The maximum number of rows, by default as many as memory allows.
     on_full: At capacity, "error" rejects the push, and "evict" frees the least recently seen rows.
     remembered_fids, admission_window_s: The size and time window of the filter that admits new IDs.
     served_as: The number format on replicas. Shards always keep float32.
@@ -84,11 +82,6 @@ class TableSpec:
             raise SpecError(
                 f"table {self.name!r}: capacity_rows is {self.capacity_rows}; set it between 1 and "
                 f"{MAX_CAPACITY_ROWS:,}, or leave it out"
-            )
-        if self.on_full == "evict" and self.capacity_rows is None:
-            raise SpecError(
-                f"table {self.name!r}: on_full: evict requires capacity_rows; set it to the maximum "
-                "number of rows"
             )
         numbers = [policy.slot for policy in self.slots]
         if len(set(numbers)) != len(numbers):

@@ -70,6 +70,6 @@ class ExampleStepper:
             make_room(rows, self._fids)
         if self._removals:
             arguments[_AT["removed"]] = rows.room_for_removals(self._removals)
-        arguments[_AT["salt"]] = salt
+        arguments[_AT["salt"]], arguments[_AT["policies"]] = salt, rows.training_policies()
         self._kernel(*arguments)
         return float(self._prediction[0])

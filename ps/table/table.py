@@ -180,7 +180,8 @@ class Table:
         counters = rows.arrays.counters
         admitted, rejected = counters.item(index.ADMITTED), counters.item(index.REJECTED)
         grads, counts = for_kernel(gradients.grads).reshape(-1), for_kernel(gradients.counts)
-        given = rows.arrays, rows.layout, rows.policies, fids, grads, counts, now_s, np.uint64(salt)
+        policies = rows.training_policies()
+        given = rows.arrays, rows.layout, policies, fids, grads, counts, now_s, np.uint64(salt)
         room = rows.capacity_rows, rows.room_for_removals(rows.most_removals(fids.size))
         if gradients.projections is not None and gradients.grads.shape[1] > self.spec.width:
             merge_rows(*given, rows.epoch, for_kernel(gradients.projections), *room, *scratch())

@@ -48,7 +48,7 @@ def shared(shards: ShardSet) -> tuple[list[SharedShard], dict[int, int]]:
         for name, store in shard.tables.readers.items():
             if not isinstance(store, TableStore) or store.memory.fd is None:
                 raise TypeError(f"table {name} is not in shared memory")
-            rows[name] = SharedRows(store.table, store.memory.number, store.table.capacity_rows)
+            rows[name] = SharedRows(store.table, store.memory.number, store.memory.capacity_rows)
             files[store.memory.number] = store.memory.fd
         reported.append(SharedShard(rows, shard.dense, shard.version, end))
     return reported, files

@@ -46,6 +46,7 @@ class _Areas:
     header: int
     index: int
     rows: int
+    capacity_rows: int
 
     @classmethod
     def of(cls, capacity_rows: int, stride: int) -> Self:
@@ -53,7 +54,7 @@ class _Areas:
         index = 2 * _whole_pages(2 * lines_for(capacity_rows) * PLACES * _ENTRY_BYTES)
         # Slot 0 means none, and an update writes one extra slot before it frees the old one.
         rows = _whole_pages((capacity_rows + 2) * stride * _WORD_BYTES)
-        return cls(_HUGE_PAGE_BYTES, index, rows)
+        return cls(_HUGE_PAGE_BYTES, index, rows, capacity_rows)
 
     @property
     def total(self) -> int:
@@ -68,7 +69,7 @@ class RowMemory:
     """
 
     def __init__(self, whole: U8, areas: _Areas, fd: int | None) -> None:
-        self.number = next(_numbers)
+        self.number, self.capacity_rows = next(_numbers), areas.capacity_rows
         rows_at = areas.header + areas.index
         rows = whole[rows_at : rows_at + areas.rows]
         self.fd = fd

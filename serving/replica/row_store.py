@@ -99,7 +99,13 @@ class ServingTable:
 
     @property
     def capacity_rows(self) -> int:
-        return reserved_rows(self.spec)
+        """The rows to reserve for a new RowMemory."""
+        return reserved_rows(self.spec, self.row_bytes)
+
+    @property
+    def row_bytes(self) -> int:
+        """The memory of one row, with its share of an index that is two thirds full."""
+        return 4 * self.form.stride + 12
 
     @property
     def form(self) -> layout.RowFormat:
@@ -161,8 +167,8 @@ class RowReader:
         table = state["table"]
         RowReader.__init__(self, table, RowMemory.private(table.capacity_rows, table.form.stride))
         self._arrays.header[:] = state["header"]
-        if state["header"][layout.NEXT_SLOT] > table.capacity_rows + 2:
-            raise TableFullError(table.spec.name, table.capacity_rows)
+        if state["header"][layout.NEXT_SLOT] > self.memory.capacity_rows + 2:
+            raise TableFullError(table.spec.name, self.memory.capacity_rows)
         for part, saved in zip(self._parts(), state["parts"], strict=True):
             part[:] = saved
 
@@ -250,13 +256,13 @@ class TableStore(RowReader):
                     encoded,
                     done,
                     most,
-                    table.capacity_rows,
+                    self.memory.capacity_rows,
                 )
             )
             if done == fids.size:
                 return
-            if len(self) >= table.capacity_rows:
-                raise TableFullError(table.spec.name, table.capacity_rows)
+            if len(self) >= self.memory.capacity_rows:
+                raise TableFullError(table.spec.name, self.memory.capacity_rows)
             self._grow(len(self) + (fids.size - done))
 
     def set_clock(self, now_s: int) -> None:
@@ -276,7 +282,7 @@ class TableStore(RowReader):
 
     def _grow(self, rows: int, spare: float = _SPARE) -> None:
         """Rebuild the index in its spare buffer, sized for `rows` rows and without tombstones."""
-        old, rows = int(self._arrays.header[layout.INDEX]), min(rows, self.table.capacity_rows)
+        old, rows = int(self._arrays.header[layout.INDEX]), min(rows, self.memory.capacity_rows)
         writing.rebuild_index(self._arrays, self._form, lines_for(int(rows * (1 + spare))))
         self.memory.discard(old >> layout.LINES_BITS & 1, old & layout.LINES_MASK)
 

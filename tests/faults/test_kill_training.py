@@ -63,6 +63,23 @@ def test_a_killed_run_ends_as_one_that_nobody_touched(
     assert ended.outcome == whole
 
 
+@pytest.mark.more
+@pytest.mark.timeout(900)
+def test_each_example_is_applied_once_after_kills_at_the_memory_limit(tmp_path: Path) -> None:
+    stream = write_stream(tmp_path, 5, RECORDS, partitions=2)
+    expected = stream.counts()
+    keys = {"model": "counting", "shards": 2, "memory": len(expected) * 32 // 6}
+    whole = train_whole(write_job(tmp_path, stream, store=None, **keys))
+    job = write_job(tmp_path, stream, store=tmp_path / "store", **keys)
+    rng = np.random.default_rng(5)
+    ended = train_and_kill(job, rng, longest_life_s=LONGEST_LIFE_S, most_kills=KILLS)
+    print(f"{ended.kills} kills")
+    found = ended.outcome["counts"]
+    assert 0 <= len(found) - len(expected) // 3 <= 64
+    assert equal_counts(found, {int(fid): expected[int(fid)] for fid in dict(found)})
+    assert ended.outcome == whole
+
+
 @pytest.mark.timeout(900)
 def test_what_was_learned_from_is_known_after_every_kill(tmp_path: Path) -> None:
     """Of a stream that delivers a third of its events again, with a window that moves along."""

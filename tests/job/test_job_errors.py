@@ -142,7 +142,7 @@ IMPOSSIBLE: list[tuple[dict[str, Any], list[str]]] = [
         },
         ["train.grain", "all features in one table", "in one table"],
     ),
-    ({"tables": {"default": {"on_full": "evict"}}}, ["on_full", "add capacity_rows"]),
+    ({"train": {"memory": 0}}, ["train.memory", "above 0"]),
     ({"tables": {"other": {}}}, ["tables.other: no feature is in this table"]),
     (feature(table="emb"), ["features[user].table: found emb", "add it to tables"]),
     (

@@ -257,7 +257,7 @@ class Embedding(_TableModule):
       The filter counts about `filter_size` recent IDs, at 32 bytes each.
     - `ttl_steps`, `ttl_s`: An embedding expires if it is not trained for this many steps, or for this many
       seconds of the time that you pass to `set_time()`.
-    - `capacity_rows`: The maximum number of IDs, by default 2^28. A step that could exceed it raises an error.
+    - `capacity_rows`: An optional limit on the number of IDs. A step that could exceed it raises an error.
     - `device`, `dtype`: Those of the output. The table itself is float32 in CPU memory.
 
     Example:

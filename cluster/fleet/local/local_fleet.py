@@ -10,7 +10,7 @@ from functools import partial
 from typing import TYPE_CHECKING, NoReturn
 
 from trilith.base.errors import ShardUnavailableError, SpecError
-from trilith.base.machine import available_cpus
+from trilith.base.machine import available_cpus, memory_limit_bytes
 from trilith.cluster.coordinator.operation_tracker import NO_REPORTER
 from trilith.cluster.fleet.job_processes import make_replica, make_worker, stop_together
 from trilith.ps.server.concurrent_shard import ShardServerLimits
@@ -18,6 +18,7 @@ from trilith.ps.server.local_shard import LocalShard
 from trilith.ps.server.shard_server import ShardServer
 from trilith.ps.store.opening import open_location
 from trilith.ps.store.tasks import run_in_place
+from trilith.ps.table.memory import rows_budget
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
@@ -129,8 +130,12 @@ class LocalFleet:
         self._on_scored = on_scored
         self._open_stream = open_stream
         self._node = socket.gethostname()
+        copies = 1 + plan.train.standbys + replicas // plan.serve.parts
         self._limits = ShardServerLimits(
-            has_readers=bool(replicas or plan.train.standbys), has_store=plan.store is not None
+            has_readers=bool(replicas or plan.train.standbys),
+            has_store=plan.store is not None,
+            rows_bytes=rows_budget(memory_limit_bytes()) // copies,
+            is_shared=True,
         )
         self._changed = threading.Condition()
         self._instances: list[tuple[LocalInstance, ...]] = []

@@ -73,6 +73,7 @@ class JobActorFactory:
             self.access,
             tracing=plan.tracing,
             seal_every_s=plan.serve.sync_interval_s,
+            memory_bytes=plan.cluster.resources.shard.memory_bytes,
         )
         return JobShardActor, (spec, plan.shards[0])
 

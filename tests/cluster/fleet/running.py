@@ -125,12 +125,15 @@ def in_this_process(folder: Path, **sections: Any) -> Iterator[RunningCounts]:
 
 
 @contextmanager
-def on_a_cluster(folder: Path, cluster: Cluster, **sections: Any) -> Iterator[RunningCounts]:
-    """On the Ray fleet."""
+def on_a_cluster(
+    folder: Path, cluster: Cluster, memory: int | None = None, **sections: Any
+) -> Iterator[RunningCounts]:
+    """On the Ray fleet. memory: The bytes to reserve for each shard."""
     from trilith.cluster.fleet.ray.launch import running
     from trilith.cluster.fleet.ray.shipping import JobText
 
     needs = {role: {"num_cpus": 0.5} for role in ("shard", "worker", "replica")}
+    needs["shard"]["memory"] = memory
     spread = {"shards": SHARDS, "standbys": 1, "workers": 2, "replicas": 1, "resources": needs}
     admin = f"127.0.0.1:{free_port()}"
     file = write_job(

@@ -136,7 +136,17 @@ def in_trouble() -> tuple[JobSnapshot, StatusHistory, Incidents]:
 def _shard(shard: int, epoch: int, examples: int) -> ShardStatus:
     rows = 400_000 + shard * 1_200
     return ShardStatus(
-        shard, 1, epoch, 0, {"a": examples}, rows, 58 << 20, examples // 512, 3, epoch
+        shard,
+        1,
+        epoch,
+        0,
+        {"a": examples},
+        rows,
+        58 << 20,
+        examples // 512,
+        3,
+        epoch,
+        memory_limit_bytes=1 << 30,
     )
 
 

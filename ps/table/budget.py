@@ -1,0 +1,62 @@
+"""Keep the tables of a shard within a memory limit (ADR 0130)."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from trilith.ps.merge_rules import AttachToEmbedding
+from trilith.ps.state.label_counts import LabelCounts
+from trilith.ps.table.memory import row_bytes
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable
+
+    from trilith.ps.table.table import Table
+
+# In a full shard, a small table may still grow to this share of the limit.
+_SMALL_TABLE = 0.01
+# A shard is also full if a table has used this share of its address space. The rest is for the last push.
+_USABLE = 0.9
+
+
+class MemoryBudget:
+    """The limit for a shard's rows, or None. Once it is reached, each table keeps the size that it has."""
+
+    def __init__(self, tables: Iterable[Table], limit_bytes: int | None, *, evicts: bool) -> None:
+        self.limit_bytes, self._evicts = limit_bytes, evicts
+        self._row_bytes = {table: row_bytes(table.spec) for table in tables}
+        self._most_rows: dict[Table, int] = {}
+
+    @property
+    def fill(self) -> float:
+        """The share of the limit in use. Freed rows count, because only their own table can reuse them."""
+        if self.limit_bytes is None:
+            return 0.0
+        total, addresses = 0, 0.0
+        for table, size in self._row_bytes.items():
+            total += (used := table.rows.used) * size
+            if table.spec.capacity_rows is None:
+                addresses = max(addresses, used / (_USABLE * table.rows.capacity_rows))
+        return max(total / self.limit_bytes, addresses)
+
+    def before_push(self) -> None:
+        """Decide which tables refuse the new IDs of the next push."""
+        if self.limit_bytes and not self._most_rows and self.fill >= 1:
+            for table, size in self._row_bytes.items():
+                # Names come and go with their embeddings.
+                if not isinstance(table.spec.rule, AttachToEmbedding):
+                    small = _SMALL_TABLE * min(self.limit_bytes / size, table.rows.capacity_rows)
+                    self._most_rows[table] = max(table.rows.used, int(small))
+        for table, most in self._most_rows.items():
+            table.rows.is_closed = len(table) >= most and not self._may_evict(table)
+
+    def after_push(self) -> None:
+        """Evict as many rows as the push has added beyond the limit."""
+        for table, most in self._most_rows.items():
+            if len(table) > most and self._may_evict(table):
+                table.rows.evict(len(table) - most)
+
+    def _may_evict(self, table: Table) -> bool:
+        # Pair counts are a cache, and deduplication, whose table is not served, needs the newest events.
+        is_cache = isinstance(table.spec.rule, LabelCounts) or not table.spec.is_served
+        return self._evicts or is_cache or table.spec.on_full == "evict"

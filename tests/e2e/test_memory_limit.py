@@ -1,0 +1,124 @@
+"""Jobs and models that get more IDs than their memory holds."""
+
+import re
+from urllib.request import urlopen
+
+import pytest
+from typer.testing import CliRunner
+
+import trilith
+from tests.cluster.fleet import running
+from tests.cluster.fleet.counting import Occurrences, counts, newest
+from tests.e2e.jobs import write_job
+from tests.more import more
+from trilith.base.errors import SpecError
+from trilith.cli.app import app
+from trilith.cluster.fleet.local import local_fleet
+from trilith.job import load_job
+from trilith.job.planner import resolve
+from trilith.ps.server import shard_restore
+from trilith.serving.client import PredictClient
+
+pytestmark = pytest.mark.system
+
+
+@pytest.mark.parametrize("fleet", ["local", *more(["ray"])])
+def test_a_full_job_warns_serves_and_counts_once_through_a_failover(
+    tmp_path, monkeypatch, request, fleet
+):
+    # Either memory leaves each of the two shards 500 rows of 32 bytes. One process holds three copies.
+    if fleet == "local":
+        monkeypatch.setattr(local_fleet, "memory_limit_bytes", lambda: 6 * 83_200)
+        started = running.in_this_process(tmp_path)
+    else:
+        started = running.on_a_cluster(tmp_path, request.getfixturevalue("cluster"), memory=83_200)
+    with started as job:
+        job.until(
+            "both are full",
+            lambda: sum("no longer grow" in one.text for one in job.target.status().problems) == 2,
+        )
+        point = job.target.create_snapshot("full")
+        job.target.failover(0)
+        job.learn(2_000)
+        job.target.rollback(point.epoch, {}, dry_run=False)
+        job.learn(8_000)
+        job.until("it serves", lambda: any(one.ready for one in job.target.status().replicas))
+        status = job.target.status()
+        assert [one.kind for one in status.problems].count("memory") == 2
+        with PredictClient(status.replicas[0].address, timeout_s=60) as client:
+            client.predict({"user_id": 1}, [{"item_id": 1}, {"item_id": 10**9}])
+        with urlopen(f"{job.page_url.rstrip('/')}/metrics") as page:
+            metrics = page.read().decode()
+        assert 'trilith_shard_memory_limit_bytes{shard="0"} 16000.0' in metrics
+        assert 'trilith_shard_memory_full_in_seconds{shard="0"} 0.0' in metrics
+        job.stop()
+    if fleet == "local":  # the fixture for Ray does not follow the log
+        assert any("no longer grow" in one for one in job.said)
+    plan, manifest = resolve(load_job(tmp_path / "job.yaml")), newest(tmp_path)
+    found, expected = counts(tmp_path, plan, manifest), Occurrences(plan).up_to(manifest.positions)
+    assert 1_000 <= len(found) <= min(1_256, len(expected) / 3)
+    assert found == {fid: expected[fid] for fid in found}
+
+    monkeypatch.setattr(shard_restore, "memory_limit_bytes", lambda: (256 << 20) + 15_000)
+    with pytest.raises(SpecError, match="give it more memory"):
+        shard_restore.restored_shard(pytest.fail, manifest, plan.shard_specs(2)[0], 2)
+    small = {"resources": {"replica": {"memory": 100_000}}}
+    file = running.write_job(tmp_path, cluster=small)
+    assert "the served model has" in validated(file)
+
+
+def validated(file):
+    result = CliRunner().invoke(app, ["job", "validate", str(file), "--no-data"])
+    return re.sub(r"\s+", " ", result.output) if result.exit_code else "valid"
+
+
+@pytest.mark.parametrize(
+    ("keys", "expected"),
+    [
+        ({}, "set serve.parts to 17"),
+        ({"serve": {"parts": 17}}, "valid"),
+        ({"train": {"memory": "4GiB"}}, "valid"),
+        ({"tables": {"default": {"capacity_rows": 10**8}}}, "valid"),
+        ({"tables": {"default": {"capacity_rows": 10**9}}}, "can grow to 52.2 GiB"),
+    ],
+)
+def test_validate_rejects_replicas_that_cannot_hold_the_model(tmp_path, keys, expected):
+    cluster = {
+        "shards": 4,
+        "resources": {"shard": {"memory": "80GiB"}, "replica": {"memory": "16GiB"}},
+    }
+    file = write_job(tmp_path, model={"kind": "fm", "dim": 8}, cluster=cluster, **keys)
+    assert expected in validated(file)
+
+
+@pytest.mark.parametrize("on_full", ["refuse", "evict"])
+@pytest.mark.parametrize("how", ["batch", "kalman", "copy", "ftrl", "single"])
+def test_every_way_of_training_keeps_the_limit(how, on_full):
+    train = {"memory": 4_000, "on_full": on_full, "shards": 1 + (how == "copy")}
+    if how != "single":
+        train |= {"batch_size": 10, "grain": "batch" if how == "batch" else "example"}
+    keys = {"tables": {"default": {"optimizer": {"kind": "ftrl"}}}} if how == "ftrl" else {}
+    model = trilith.Model(
+        "logistic", label="y", features={"id": "categorical"}, train=train, **keys
+    )
+    if how == "single":
+        for n in range(900):
+            model.learn_one({"id": f"u{n}"}, n % 2)
+    else:
+        model.fit({"id": [f"u{n}" for n in range(900)], "y": [0, 1] * 450})
+    shards = model._engine("shards").shards
+    assert all(1 <= shard.budget.fill <= 1.25 for shard in shards)
+    tables = [shard.table("default").stats() for shard in shards]
+    lost = "rows_evicted" if on_full == "evict" else "occurrences_refused"
+    assert sum(one.rows + getattr(one, lost) for one in tables) == 900
+
+
+@pytest.mark.parametrize("on_full", ["refuse", "evict"])
+def test_a_full_recommender_keeps_recommending(on_full):
+    train = {"memory": "1MB", "on_full": on_full, "batch_size": 16}
+    model = trilith.Model("recommender", user="user", item="item", train=train)
+    items = [f"i{n if n % 2 else n % 30}" for n in range(2_000)]
+    model.fit({"user": [f"u{n // 5}" for n in range(2_000)], "item": items})
+    assert 1 <= model._engine("shards").shards[0].budget.fill <= 1.1
+    for user in ("u0", "u399"):
+        assert len(model.recommend({"user": user}, k=5).items) == 5

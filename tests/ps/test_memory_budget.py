@@ -1,0 +1,103 @@
+"""A shard at its memory limit refuses or evicts IDs, and keeps training."""
+
+from copy import deepcopy
+from dataclasses import replace
+
+import numpy as np
+import pytest
+
+from tests.ps.fids import fids_of, gradients
+from trilith.ps.merge_rules import Overwrite
+from trilith.ps.messages import Push, StateUpdate
+from trilith.ps.optimizers import Sgd
+from trilith.ps.server.concurrent_shard import ConcurrentShard, ShardServerLimits
+from trilith.ps.shard import Shard, ShardSpec
+from trilith.ps.state.tables import state_table
+from trilith.ps.stream import Span
+from trilith.ps.table import SlotPolicy, TableSpec, memory
+from trilith.serving.replica.row_store import ServingTable
+
+ROWS, STATE = TableSpec("rows", 1, Sgd(learning_rate=1.0)), state_table("@s", 1, Overwrite(), {})
+# Each table has room for 1,000 rows of 32 bytes.
+SPEC = ShardSpec("m", (ROWS, STATE), memory_bytes=64_000)
+HOT = fids_of(range(10))
+
+
+def train(shard, steps):
+    """Push the same ten IDs and ten new ones in each step. Step 98 fills SPEC."""
+    for step in steps:
+        fids = np.append(HOT, HOT + np.uint64(10 * step + 10))
+        state = {"@s": StateUpdate(fids, np.full((20, 1), step + 1, np.float32))}
+        spans = (Span("p", step, step + 1),)
+        shard.push(Push(spans, step * 10**6, rows={"rows": gradients(fids)}, state=state))
+    return shard
+
+
+@pytest.mark.parametrize("evicts", [False, True])
+def test_three_times_the_ids_that_fit_with_restarts_at_the_limit(evicts):
+    spec = replace(SPEC, evicts=evicts)
+    shard, standby = Shard(spec), Shard(spec)
+    for end in (150, 200, 299):
+        train(shard, range(end))  # repeats the earlier pushes
+        standby.apply(shard.seal(0))
+        saved, shard = shard.export(0), Shard(spec)
+        shard.apply(saved)
+    assert standby.digest() == shard.digest()
+    for table in map(shard.table, ("rows", "@s")):
+        stats = table.stats()
+        assert stats.rows == 1_000
+        assert (stats.rows_evicted, stats.occurrences_refused) == (
+            (2_000, 0) if evicts else (0, 2_000)
+        )
+        assert (table.pull(HOT) == 299).all()
+        assert (table.contains(fids_of(range(2_500, 3_000))) == evicts).all()
+        assert (table.contains(fids_of(range(10, 1_000))) != evicts).all()
+
+
+@pytest.mark.parametrize("change", [{"on_full": "evict"}, {"is_served": False}])
+def test_one_table_evicts_while_another_refuses(change):
+    shard = train(Shard(replace(SPEC, tables=(ROWS, replace(STATE, **change)))), range(199))
+    assert [one.rows_evicted for one in shard.stats().tables.values()] == [0, 1_000]
+
+
+def test_a_copy_of_a_full_shard_keeps_the_limit(monkeypatch):
+    monkeypatch.setattr(memory, "table_bytes", lambda: 1 << 20)
+    copy = deepcopy(train(Shard(SPEC), range(120)))
+    assert len(train(copy, range(150)).table("rows")) == 1_000
+
+
+def test_expired_rows_make_room_without_growth():
+    rows = replace(ROWS, slots=(SlotPolicy(0, ttl_s=150),))
+    table = train(Shard(replace(SPEC, tables=(rows, STATE))), range(600)).table("rows")
+    assert table.stats().rows_admitted > 3_000
+    assert table.rows.used == 1_000
+
+
+def test_a_full_shard_creates_no_embeddings_for_a_catalog():
+    shard = train(Shard(SPEC), range(99))
+    update = StateUpdate(fids_of([1, 5_000]), np.empty((2, 0), np.float32))
+    shard.push(Push((Span("p", 99, 100),), 0, state={"rows": update}))
+    assert shard.table("rows").contains(update.fids).tolist() == [True, False]
+
+
+def test_a_shard_refuses_ids_before_its_addresses_run_out(monkeypatch):
+    monkeypatch.setattr(memory, "table_bytes", lambda: 68 * 500)
+    assert len(train(Shard(SPEC), range(99)).table("rows")) == 450
+
+
+@pytest.mark.parametrize(
+    ("own", "is_shared", "limit"), [(7, True, 7), (None, True, 25), (None, False, 100)]
+)
+def test_the_limit_of_the_job_overrides_that_of_the_process(own, is_shared, limit):
+    limits = ShardServerLimits(rows_bytes=100, is_shared=is_shared)
+    held = ConcurrentShard("here", Shard(replace(SPEC, memory_bytes=own)), 4, limits)
+    assert held.poll().status.memory_limit_bytes == limit
+
+
+def test_a_table_can_fill_its_machine_unless_addresses_are_scarce(monkeypatch):
+    monkeypatch.setattr(memory, "physical_memory_bytes", lambda: 96 << 30)
+    monkeypatch.setattr(memory, "mapped_bytes", lambda: 0)
+    assert memory.reserved_rows(ROWS) == 3 << 30
+    assert ServingTable(ROWS, 0).capacity_rows == 2**32 - 3
+    monkeypatch.setattr(memory, "mapped_bytes", lambda: 1 << 46)
+    assert memory.reserved_rows(ROWS) == 1 << 28
