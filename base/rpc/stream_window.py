@@ -118,5 +118,7 @@ class NetworkThreads:
 
     def read_at_once(self) -> None:
         """Restore the default scheduling policy."""
+        if self._batched:
+            self.read_in_batches()  # finds the new threads, which inherited the policy
         while self._batched:
             set_batch_policy(self._batched.pop(), on=False)

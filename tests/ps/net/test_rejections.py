@@ -95,6 +95,9 @@ def test_threads_that_read_from_the_network_get_their_policy_back() -> None:
     gate.set()
     with served(gate, []) as request:
         assert request(b"").result() == b""
+        earlier = NetworkThreads()  # an overloaded server of another test may have left its policy
+        earlier.read_in_batches()
+        earlier.read_at_once()
         threads, known, before = NetworkThreads(), set(thread_names()), batched()
         threads.read_in_batches()
         assert batched() - before
