@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import threading
+from dataclasses import replace
+from unittest.mock import Mock
 
 import numpy as np
 import pytest
@@ -18,10 +20,13 @@ from trilith.cluster.fleet.local.run import LocalRun
 from trilith.cluster.status_page.metrics import JobMetrics
 from trilith.job import load_job, parse_job
 from trilith.job.errors import JobFileError
+from trilith.job.opening.stream import open_stream
 from trilith.job.planner import resolve
 from trilith.job.warmup import warm_up
+from trilith.ps.alignment import Window
 from trilith.tools.report.outcome import outcome
 from trilith.worker.enrichment import EnrichingLearner
+from trilith.worker.stream.batching import Growth
 
 COUNT = "user view count 1w"
 HISTORY = {"name": "seen", "kind": "history", "of": "item", "by": "user", "last": 1}
@@ -135,6 +140,18 @@ def test_workers_join_as_the_model_ages_and_train_on_each_example_once(monkeypat
         2,
         "this process can use 2 CPU(s)",
     )
+
+
+@pytest.mark.system
+def test_batches_with_statistics_grow_with_several_workers():
+    source = {"format": "synthetic", "records": 4_000, "partitions": 2}
+    train = {"batch_size": 32, "workers": 2}
+    plan, sizes = resolve(parse_job(job_text(source=source, statistics="auto", train=train))), []
+    windows = Mock(window=lambda *_: Window(1 << 40))
+    plan = replace(plan, train=replace(plan.train, growth=Growth(8, 2)))
+    for _, batches in open_stream(plan, SystemClock(), ["synthetic-0"], [{}], {}, windows=windows):
+        sizes += [one.batch.size for one in batches]
+    assert sizes[:14] == [32] * 8 + [64] * 4 + [128] * 2
 
 
 @pytest.mark.system

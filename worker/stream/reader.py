@@ -105,7 +105,9 @@ class StreamReader:
         self._windows = windows
         self._cutting = BatchingRules(
             self._times,
-            self._size_at if slate_keys or sizes else lambda _: batch_size * at_once,
+            self._size_at
+            if slate_keys or sizes or at_once == 1
+            else lambda _: batch_size * at_once,
             sizes,
             pass_number * TICKS_PER_PASS,
         )
