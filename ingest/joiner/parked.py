@@ -30,7 +30,7 @@ ROW = np.dtype(
 _TICK_BITS, _HASH_BITS = 20, 44
 _TICK_MASK = (1 << _TICK_BITS) - 1
 _TICKS_PER_WAIT = _SHORTEST_TICK_US = 1 << 16
-# These limits bound temporary memory.
+# These limits bound temporary memory. A transaction holds every page that it touches.
 _VALUES_AT_ONCE, _ADDRESSES_AT_ONCE = 256, 1 << 20
 
 
@@ -49,7 +49,10 @@ class ParkedRows:
 
     def add(self, rows: np.ndarray) -> None:
         """Store rows. Those with the same key and due time keep their order."""
-        _merge(self._recent, self._database.write(partial(self._put, rows)))
+        addresses, values = self._grouped(rows)
+        for at in range(0, len(values), _VALUES_AT_ONCE):
+            self._database.write(partial(_append, values[at : at + _VALUES_AT_ONCE]))
+        _merge(self._recent, addresses)
         self._ticks = np.union1d(self._ticks, rows["due_us"] // self._tick_us)
         if 16 * len(self._recent) > len(self._older):
             self._drop_old_addresses()
@@ -90,23 +93,22 @@ class ParkedRows:
         self._ticks = self._ticks[count:]
         return np.frombuffer(data, ROW)
 
-    def _put(self, rows: np.ndarray, transaction: Any) -> U64:
-        """Append rows to their values, and return the addresses of these values."""
+    def _grouped(self, rows: np.ndarray) -> tuple[U64, list[tuple[bytes, bytes]]]:
+        """Return the distinct addresses of rows, and the database key and value for each."""
         ticks = (rows["due_us"] // self._tick_us & _TICK_MASK).astype(np.uint64)
         addresses: U64 = rows["high"] & ~np.uint64(_TICK_MASK) | ticks
         order = np.argsort(_names(addresses), kind="stable")
         names, starts = np.unique(_names(addresses[order]), return_index=True)
         data = rows.take(order).tobytes()
         bounds = pairwise([*(starts * ROW.itemsize).tolist(), len(data)])
-        for name, (begin, end) in zip(_as_bytes(names), bounds, strict=True):
-            transaction.put(name, transaction.get(name, b"") + data[begin:end])
-        return addresses[order[starts]]
+        values = [data[begin:end] for begin, end in bounds]
+        return addresses[order[starts]], list(zip(_as_bytes(names), values, strict=True))
 
     def _pop(self, names: U64, wanted: U64, transaction: Any) -> np.ndarray:
         values = [transaction.pop(name) or b"" for name in _as_bytes(names)]
         rows = np.frombuffer(b"".join(values), ROW)
         is_wanted = wanted.take(np.searchsorted(wanted, rows["low"]), mode="clip") == rows["low"]
-        self._put(rows.compress(~is_wanted), transaction)
+        _append(self._grouped(rows.compress(~is_wanted))[1], transaction)
         return rows.compress(is_wanted)
 
     def _drop_old_addresses(self) -> None:
@@ -119,6 +121,11 @@ class ParkedRows:
             self._older[size : size + len(part)] = part
             size += len(part)
         self._older.resize(size, refcheck=False)
+
+
+def _append(values: list[tuple[bytes, bytes]], transaction: Any) -> None:
+    for name, value in values:
+        transaction.put(name, transaction.get(name, b"") + value)
 
 
 def _merge(run: U64, more: U64) -> None:
