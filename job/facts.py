@@ -165,6 +165,8 @@ def store_facts(plan: Plan) -> str:
     limits = []
     if store.keep.checkpoints is not None:
         limits.append(f"the latest {store.keep.checkpoints:,}")
+        if store.keep.history_s is not None:
+            limits.append(f"a few older ones for {format_duration(store.keep.history_s)}")
     if store.keep.age_s is not None:
         limits.append(f"{format_duration(store.keep.age_s)} back")
     if store.keep.bytes is not None:

@@ -42,6 +42,11 @@ def title_of(partition: str) -> str:
     return _FINGERPRINT.sub("", _STAGED.sub(r"\1/", partition, count=1))
 
 
+def has_fingerprint(partition: str) -> bool:
+    """Return whether a partition is identified by its content, as a file is."""
+    return _FINGERPRINT.search(partition) is not None
+
+
 def staged_name(stage: Stage, until_us: int, partition: str) -> str:
     """Return "STAGE@UNTIL/PARTITION", where UNTIL is the event time at which historical data ends."""
     return f"{stage}@{until_us}/{partition}"

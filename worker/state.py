@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import struct
 import zlib
-from dataclasses import asdict, dataclass, field
+from dataclasses import asdict, dataclass, field, replace
 from typing import TYPE_CHECKING, Any, NamedTuple, Self
 
 import msgpack
@@ -78,6 +78,16 @@ class WorkerState:
     repeated: int = 0
     catalog_updates: int = 0
     passes: PassProgress | None = None
+
+    def without(self, partitions: Positions) -> Self:
+        """Return the state without the offsets of these partitions."""
+        was = self.quarantine
+        positions, counted, dropped = (
+            {name: at for name, at in offsets.items() if name not in partitions}
+            for offsets in (self.positions, was.counted_upto, was.dropped_upto)
+        )
+        quarantine = replace(was, counted_upto=counted, dropped_upto=dropped)
+        return replace(self, positions=positions, quarantine=quarantine)
 
     def encode(self) -> bytes:
         """Serialize the state. Raises WorkerStateError if it is too large."""

@@ -30,6 +30,7 @@ if TYPE_CHECKING:
     from trilith.base.clock import Clock
     from trilith.cluster.coordinator.warm_start import WarmStart
     from trilith.ps.shard_spec import ShardSpec
+    from trilith.ps.store.location import Location
     from trilith.ps.store.manifest import Manifest, ShardChain
     from trilith.ps.store.retention import PrunePlan
     from trilith.ps.store.serving_record import ServingRecord
@@ -97,6 +98,10 @@ class CheckpointStore:
     @property
     def url(self) -> str:
         return self._location.url
+
+    @property
+    def location(self) -> Location:
+        return self._location
 
     @property
     def term(self) -> int:

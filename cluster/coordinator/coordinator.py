@@ -44,6 +44,7 @@ from trilith.cluster.coordinator.supervisor import Supervisor
 from trilith.cluster.coordinator.training_state import TrainingState
 from trilith.job.recipe.delay import waiting_folder
 from trilith.ps.store.resume import ResumeSpec
+from trilith.ps.store.retired import with_retired
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -207,8 +208,11 @@ class Coordinator:
             )
         )
 
-    def start(self) -> None:
-        """Create the shard instances and start the threads. Raises JobBusyError. See also wait_whole()."""
+    def start(self, must_wait: Callable[[set[str]], bool] = lambda _: False) -> None:
+        """Create the shard instances and start the threads. Raises JobBusyError. See also wait_whole().
+
+        must_wait: Runs before partitions are assigned. A job that reads files needs Retirement.step here.
+        """
         job = self.job
         if job.fleet.replicas:
             self.models.begin()
@@ -217,9 +221,9 @@ class Coordinator:
             self.leadership.ensure(shard, may_keep=not self._is_new)
         # Extra shard instances are left over from an interrupted or recent resharding.
         self.supervisor.retire()
-        threads = {
+        threads: dict[str, Callable[[], None]] = {
             "supervise": self.supervisor.run,
-            "deal": self.supervisor.deal,
+            "deal": partial(self.supervisor.deal, must_wait),
             "watch": self.supervisor.watch,
         }
         if self.plan.store is not None:
@@ -338,7 +342,8 @@ class Coordinator:
     def _take_up(self, manifest: Manifest, reset: tuple[str, ...] = ()) -> None:
         """Restore a checkpoint's stream offsets, offset ranges to skip, and training metrics."""
         job = self.job
-        self._partitions.take_up(manifest.positions, manifest.event_ts_us, self.plan.train.passes)
+        positions = with_retired(job.store.checkpoints("resuming").location, manifest.positions)
+        self._partitions.take_up(positions, manifest.event_ts_us, self.plan.train.passes)
         state = state_in(manifest)
         job.members.reset(state, job.term)
         job.ownership.skips = dict(manifest.skips)

@@ -12,9 +12,11 @@ from trilith.cluster.coordinator.pace import beat_s
 from trilith.cluster.coordinator.parallelism import Parallelism, WorkerLimit
 from trilith.ingest.errors import SourceError
 from trilith.ingest.sources.parts import resume
-from trilith.ingest.sources.passes import pass_of, positions_in_all_passes
+from trilith.ingest.sources.passes import name_in_source, pass_of, positions_in_all_passes
 from trilith.ingest.sources.staged import staged
 from trilith.ingest.stream.events import live, recognise, retained
+from trilith.ps.store.names import retired_in
+from trilith.ps.store.retired import with_retired
 from trilith.ps.stream import stage_of
 from trilith.worker.heartbeat import Assignment
 from trilith.worker.metrics.progressive import carried_state
@@ -129,6 +131,7 @@ class Ownership:
 
     `store` issues the fencing tokens, and `is_fit` returns whether a worker may get partitions.
     `active` is the number of workers that own partitions, with the reason why the others do not.
+    `returned` holds the listed partitions whose offsets are retired. No worker may read them yet.
     """
 
     def __init__(
@@ -155,6 +158,9 @@ class Ownership:
         self._in_use: frozenset[str] = frozenset()
         self._polled_s: float | None = None
         self._began_s = clock.monotonic_s()
+        self._retired_in: list[str] = []
+        self._retired: set[str] = set()
+        self.returned: set[str] = set()
         self.skips: Skips = {}
         self.active = WorkerLimit(0)
 
@@ -191,9 +197,10 @@ class Ownership:
             if report.process == self._fleet.worker_process(worker) and self._is_fit(worker)
         }
 
-    def review(self) -> list[int]:
+    def review(self, must_wait: Callable[[set[str]], bool] = lambda _: False) -> list[int]:
         """Reassign partitions if necessary, and return the workers whose assignment changed.
 
+        must_wait: Called with the listed partitions before they are assigned (see Retirement.step).
         Nothing changes if this raises FencedError or StoreUnavailableError.
         """
         waited_s = self._clock.monotonic_s() - self._began_s
@@ -201,8 +208,15 @@ class Ownership:
         limit = self._parallelism.limit(self._fleet.workers)
         if not self._owners and len(self.live()) < limit.workers and waited_s < _SETTLE_S:
             return []
+        self._read_retired()
         self._look()
+        self.returned = self._retired.intersection(self._known)
+        if must_wait(set(self._known)):
+            return []
         with self._changing:
+            if retired_in(self._saved()) != self._retired_in:
+                return []  # a rollback has just replaced them
+            self.returned = self._retired.intersection(self._known)  # the stage may have changed
             live, known = self.live(), len(self._known)
             changed = self._deal(live, limit.workers)
         if known <= limit.workers and known < self._fleet.workers:
@@ -233,6 +247,17 @@ class Ownership:
                 # next.
                 self._partitions.stage, self._partitions.uneven = stage, frozenset()
 
+    def _saved(self) -> Positions:
+        return {} if (newest := self._store.newest) is None else newest.positions
+
+    def _read_retired(self) -> None:
+        saved = self._saved()
+        if (files := retired_in(saved)) != self._retired_in:
+            positions = with_retired(self._store.checkpoints("reading offsets").location, saved)
+            self.record_positions(positions)
+            self._retired = set(map(name_in_source, positions.keys() - saved.keys()))
+            self._retired_in, self._polled_s = files, None
+
     def _look(self) -> None:
         with self._listing:
             now_s = self._clock.monotonic_s()
@@ -243,12 +268,13 @@ class Ownership:
     def _assignment(
         self, generation: int, own: tuple[str, ...], state: WorkerState | None, *, is_fresh: bool
     ) -> Assignment:
+        total = len(self._known) - len(self.returned)
         # A worker that already owned partitions may not have reported all its counts for them yet.
-        continues = is_fresh and len(own) == len(self._known)
+        continues = is_fresh and len(own) == total
         if state is not None and not continues:
             # The worker then starts its metrics from zero, so they are not sent.
             state = replace(state, metrics=carried_state(state.metrics))
-        return Assignment(generation, own, self.skips, state, continues, len(self._known))
+        return Assignment(generation, own, self.skips, state, continues, total)
 
     def _deal(self, live: dict[int, str], limit: int) -> list[int]:
         before = {
@@ -257,13 +283,14 @@ class Ownership:
             if live.get(worker) == owner.process
         }
         active = sorted(live, key=lambda worker: not before.get(worker))[:limit]
-        wanted = dict.fromkeys(live, ()) | assign(self._known, active, before)
+        ready = set(self._known) - self.returned
+        wanted = dict.fromkeys(live, ()) | assign(ready, active, before)
         changed = sorted(
             worker
             for worker, own in wanted.items()
             # A worker that has read all partitions alone must start to align with the others.
             if before.get(worker) != own
-            or 0 < self._owners[worker].assignment.partitions_in_job == len(own) < len(self._known)
+            or 0 < self._owners[worker].assignment.partitions_in_job == len(own) < len(ready)
         )
         if not changed and self._owners.keys() <= wanted.keys():
             return []

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from trilith.base.errors import SpecError
 from trilith.ingest.sources.passes import SourcePass, skips_in_pass
 from trilith.ingest.stream.offset_ranges import difference, union
+from trilith.ps.store.retired import with_retired
 from trilith.ps.stream import title_of
 
 if TYPE_CHECKING:
@@ -29,7 +31,12 @@ def skips_from(plan: Plan, store: CheckpointStore, target: Manifest, skips: Skip
         *plan.source.partitions(),
         *(p for number in range(1, passes) for p in SourcePass(plan.source, number).partitions()),
     ]
-    skips = {_partition(name, known): ranges for name, ranges in skips.items()}
+    target = replace(target, positions=with_retired(store.location, target.positions))
+    # The guard also skips records of files that have been deleted since.
+    read = with_retired(store.location, store.present().positions) if skips else {}
+    skips = {
+        name if name in read else _partition(name, known): ranges for name, ranges in skips.items()
+    }
     learned = _learned_of(target, skips, passes)
     if learned:
         with store.reading() as catalog:

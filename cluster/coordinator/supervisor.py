@@ -68,7 +68,7 @@ class Supervisor:
         self._repeat(self.step, self._job.lifecycle.woken)
         self._stepped.set()  # wakes deal() so that it exits too
 
-    def deal(self) -> None:
+    def deal(self, must_wait: Callable[[set[str]], bool]) -> None:
         """Run the loop that assigns partitions to workers.
 
         It has its own thread, so that a slow source or store does not delay the replacement of leaders.
@@ -76,7 +76,7 @@ class Supervisor:
 
         def review() -> None:
             job, before = self._job, self._job.ownership.active
-            if job.ownership.review():
+            if job.ownership.review(must_wait):
                 job.fleet.nudge()
             (active, reason), workers = job.ownership.active, job.fleet.workers
             if workers > 1 and active != before.workers and (reason or before.reason):

@@ -43,7 +43,7 @@ class TrainingState:
     def _has_read_into(self, routing: RoutingTable) -> bool:
         job = self._job
         owned, live = job.ownership.owned(), job.ownership.live()
-        if not routing.is_whole or not (owned or job.ownership.is_empty):
+        if not routing.is_whole or job.ownership.returned or not (owned or job.ownership.is_empty):
             return False
         for worker in set(owned.values()):
             heartbeat = job.members.worker(worker)

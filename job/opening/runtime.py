@@ -225,7 +225,7 @@ def store_section(
             errors.reject(
                 ("store", "keep", name),
                 "found 0, but the newest checkpoint is always kept: set it above 0, or to null for no "
-                "limit",
+                + ("history" if name == "history" else "limit"),
             )
     memory_bytes = section.compact_after.memory_bytes
     if memory_bytes < _LEAST_COMPACTOR_BYTES:

@@ -140,13 +140,12 @@ class _Walk:
             known: Mapping[str, Any] = next(
                 (one["properties"] for one in options if "properties" in one), {}
             )
-            return written(
-                {
-                    key: each
-                    for key, each in value.items()
-                    if each != known[key].get("default", each)
-                }
+            entries = (
+                f"{key}: {self._default(each, self._options(known[key]))}"
+                for key, each in value.items()
+                if each != known[key].get("default", each)
             )
+            return f"{{{', '.join(entries)}}}"
         if value is not None and "duration" in types:
             return format_duration(value)
         if value is not None and "size" in types:

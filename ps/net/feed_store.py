@@ -11,7 +11,7 @@ from trilith.ps.block.block import Cursor
 from trilith.ps.block.log import payload_bytes
 from trilith.ps.store.block_file import read_block
 from trilith.ps.store.catalog import CheckpointCatalog
-from trilith.ps.store.names import block_name
+from trilith.ps.store.names import block_name, version_of
 from trilith.ps.store.rows import ALL_BUCKETS
 from trilith.ps.store.whole_shard import read_shard_pieces
 
@@ -140,7 +140,7 @@ class StoredBlocks:
         return None if found is None or found.model != self._model else found
 
     def _blocks(self, chain: ShardChain, first: int, after: Cursor) -> list[Block]:
-        begin = chain.base if first == 0 else chain.blocks[first - 1]
+        begin = chain.base if first == 0 else version_of(chain.blocks[first - 1])
         blocks: list[Block] = []
         for at in chain.blocks[first : first + _MOST_BLOCKS]:
             block = replace(read_block(self._location, chain.shard, at), model=self._model)
@@ -152,7 +152,7 @@ class StoredBlocks:
                     "manifest says so",
                 )
             blocks.append(block if blocks else replace(block, after=after))
-            begin = at
+            begin = block.cursor
             if sum(map(payload_bytes, blocks)) >= _MOST_BYTES:
                 break
         return blocks
@@ -160,8 +160,9 @@ class StoredBlocks:
 
 def _leads_on(chain: ShardChain, after: Cursor) -> int | None:
     """Return the index of the checkpointed update that follows model version `after`, or None."""
-    for number, end in enumerate(chain.blocks):
-        begin = chain.blocks[number - 1] if number else chain.base or Cursor(0, end.generation)
+    ends = list(map(version_of, chain.blocks))
+    for number, end in enumerate(ends):
+        begin = ends[number - 1] if number else chain.base or Cursor(0, end.generation)
         if after == begin:
             return number
         within = begin.epoch < after.epoch < end.epoch

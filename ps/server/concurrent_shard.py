@@ -357,6 +357,23 @@ class ConcurrentShard:
                 self._aligner = SharedAligner()
                 self._is_leading = self._has_led = True
 
+    def replace_positions(
+        self, old: Positions, new: Positions, generation: int, epoch: int
+    ) -> None:
+        """Replace the stream offsets and forget their owners, with the guarantees of roll_back()."""
+        with self._sealing:
+            self._finish()
+            with self._lock:
+                self._must_lead("replacing offsets")
+                self._check_at(old)
+                self._must_rise_to(generation)
+                head = self._shard.current_header()
+                self._shard.adopt(replace(head, positions=new, owners={_ROLLBACK: generation}))
+                self._shard.promote(
+                    generation, epoch=max(epoch, head.epoch), follows=self.uncommitted.end
+                )
+                self._requested_epoch, self._aligner = epoch, SharedAligner()
+
     def look(self, at: Callable[[Shard], T]) -> T:
         """Call a read-only function on the shard under the lock, and return its result."""
         with self._lock:

@@ -161,6 +161,7 @@ class ShardPort(Protocol):
         """Roll back to the checkpoint `manifest`, and publish the difference as a normal model update.
 
         Nothing changes if the result `is_too_large`.
+        manifest: If it lists no shards, only the stream offsets change, to its `positions`.
         present: The newest checkpoint, which must match the shard's state. Raises StoreError or SpecError.
         """
         ...

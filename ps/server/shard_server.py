@@ -227,6 +227,10 @@ class ShardServer(ShardAccess):
             held = self._must_hold("roll back")
             if self._rolled_back is not None and self._rolled_back[0] == generation:
                 return self._rolled_back[1]
+            if not manifest.shards:
+                held.replace_positions(present.positions, manifest.positions, generation, epoch)
+                self._rolled_back = (generation, RolledBack(0, 0))
+                return RolledBack(0, 0)
             state = held.state_at(chain_of(present, held.number).positions)
             found = Comparison(held, partial(self._restored, manifest, held.spec, held.shards))  # 1
             result = found.summary(self._limits.rollback_bytes)

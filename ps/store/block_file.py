@@ -21,7 +21,7 @@ from trilith.ps.block.codec import (
     encoded_parts,
 )
 from trilith.ps.store.base_reader import FileRanges
-from trilith.ps.store.names import block_name
+from trilith.ps.store.names import block_name, version_of
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -88,7 +88,7 @@ def _file_errors(name: str, read: Read, size: int) -> Iterator[None]:
 
 def _checked(block: Block, shard: int, at: Cursor, model: str | None) -> Block:
     name = block_name(shard, at)
-    if (block.shard, block.cursor, block.base) != (shard, at, False):
+    if (block.shard, block.cursor, block.base) != (shard, version_of(at), False):
         raise CorruptFileError(
             name,
             "the file does not match its name: it holds "

@@ -11,7 +11,7 @@ from trilith.ps.block.header import fold_onto_base
 from trilith.ps.dense_slices import join_deltas
 from trilith.ps.store.base_reader import BaseReader
 from trilith.ps.store.block_file import read_in_pieces
-from trilith.ps.store.names import block_name
+from trilith.ps.store.names import block_name, version_of
 from trilith.ps.store.rows import BUCKETS, BucketRange, bucket_ranges, in_buckets, newest
 
 if TYPE_CHECKING:
@@ -50,8 +50,8 @@ class ChainReader:
             yield self._checked(head, number), pieces
 
     def _checked(self, block: Block, number: int) -> Block:
-        cursor = self.chain.blocks[number - 1] if number else self.chain.base
-        name = block_name(self.chain.shard, block.cursor)
+        cursor = version_of(self.chain.blocks[number - 1]) if number else self.chain.base
+        name = block_name(self.chain.shard, self.chain.blocks[number])
         self._check_model(name, block.cursor, block.model)
         if block.follows != cursor and (cursor is not None or block.follows.epoch != 0):
             before = cursor and f"epoch {cursor.epoch} of generation {cursor.generation}"

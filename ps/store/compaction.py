@@ -1,17 +1,21 @@
-"""Merge a shard's full snapshot and its later incremental files into a new snapshot during training."""
+"""Merge a shard's incremental files into a new base snapshot, or into fewer files, during training."""
 
 from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from trilith.base.errors import SpecError
+from trilith.base.errors import FileMissingError, SpecError
+from trilith.ps.block.codec import encoded_parts
+from trilith.ps.block.merge import merge_blocks
+from trilith.ps.store.block_file import read_block
 from trilith.ps.store.checkpoint_reader import ChainReader
+from trilith.ps.store.names import block_name, merged_at, version_of
 from trilith.ps.store.rebase import RebaseSource, rebase
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
-    from trilith.ps.block.block import Block
+    from trilith.ps.block.block import Block, Cursor
     from trilith.ps.store.location import Location
     from trilith.ps.store.manifest import ShardChain
 
@@ -53,6 +57,41 @@ def compact(
         memory_bytes=memory_bytes,
         on_section=on_section,
     )
+
+
+def runs_to_merge(chain: ShardChain, sizes: Sequence[int], most_bytes: int) -> list[list[Cursor]]:
+    """Split a chain's blocks, of these sizes, into runs of one leader and at most `most_bytes`.
+
+    A merged block joins a run only if it grows by half, so a byte is rewritten a logarithmic number of
+    times. The last block stays alone, and a merged block ends no run, because its name is taken.
+    """
+    runs: list[list[Cursor]] = []
+    total = 0
+    for at, size in zip(reversed(chain.blocks), reversed(sizes), strict=True):
+        fits = total + size <= most_bytes and (at == version_of(at) or size <= 2 * total)
+        if not (len(runs) > 1 and fits and version_of(at).generation == runs[-1][0].generation):
+            runs.append([])
+            total = 0
+        runs[-1].append(at)
+        total += size
+    return [run[::-1] for run in reversed(runs)]
+
+
+def merge_runs(
+    location: Location, shard: int, runs: Sequence[Sequence[Cursor]]
+) -> tuple[Cursor, ...]:
+    """Write each run of blocks as one file, and return the chain's new blocks. Raises as read_block() does."""
+    blocks: list[Cursor] = []
+    for run in runs:
+        at, is_merged = merged_at(run[-1]), len(run) > 1
+        if is_merged:
+            block = merge_blocks([read_block(location, shard, one) for one in run])
+            try:  # an earlier writer may have used the name, possibly for another run
+                is_merged = read_block(location, shard, at).follows == block.follows
+            except FileMissingError:
+                location.write(block_name(shard, at), encoded_parts(block))
+        blocks += [at] if is_merged else run
+    return tuple(blocks)
 
 
 def _only_header(sources: Sequence[RebaseSource]) -> Block:

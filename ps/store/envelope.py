@@ -34,6 +34,7 @@ class FileKind(IntEnum):
     SNAPSHOT = 4
     SERVING = 5
     DEFINITION = 6
+    RETIRED = 7
 
 
 def seal_record(kind: FileKind, fields: list[object]) -> bytes:

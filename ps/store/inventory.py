@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING
 
-from trilith.ps.store.names import base_name, block_name
+from trilith.ps.store.names import base_name, block_name, merged_at, retired_in, version_of
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterable, Mapping
@@ -62,8 +62,8 @@ class Inventory:
     def chain_without(self, manifest: Manifest, damaged: Collection[str]) -> Manifest | None:
         """Return a manifest for the same checkpoint that uses only intact files, or None if impossible.
 
-        A base snapshot can replace all earlier files. A damaged base snapshot can be replaced by the files
-        that it was compacted from, if they still exist.
+        A base snapshot can replace all earlier files. A damaged base snapshot or merged block can be
+        replaced by the files that it was compacted from, if they still exist.
         """
         chains = [self._intact(chain, manifest, damaged) for chain in manifest.shards]
         found = [chain for chain in chains if chain is not None]
@@ -98,6 +98,8 @@ class Inventory:
         blocks: list[Cursor] = []
         at: Cursor | None = chain.cursor
         while at is not None and not is_base(at):
+            if blocks and merged_at(at) in before and is_block(merged_at(at)):
+                at = merged_at(at)
             if not is_block(at) or at not in before:
                 return None
             blocks.append(at)
@@ -113,7 +115,8 @@ class Inventory:
         for other in (manifest, *self.manifests.values()):
             if len(other.shards) == len(manifest.shards):
                 chain = other.shards[shard]
-                found.update(zip(chain.blocks, (chain.base, *chain.blocks), strict=False))
+                versions = (chain.base, *map(version_of, chain.blocks))
+                found.update(zip(chain.blocks, versions, strict=False))
         return found
 
 
@@ -128,8 +131,8 @@ def newest_first(cursors: Iterable[Cursor]) -> list[Cursor]:
 
 
 def names_of(manifest: Manifest) -> list[str]:
-    """Return the names of all base snapshot and block files that a manifest references."""
-    names = []
+    """Return the names of all files that a manifest references."""
+    names = retired_in(manifest.positions)
     for chain in manifest.shards:
         if chain.base is not None:
             names.append(base_name(chain.shard, chain.base))

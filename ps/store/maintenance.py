@@ -14,8 +14,8 @@ from trilith.base.errors import CorruptFileError, FencedError, StoreError, Store
 from trilith.base.priority import run_behind_training
 from trilith.ps.store.age import CheckpointAges
 from trilith.ps.store.catalog import CheckpointCatalog
-from trilith.ps.store.compaction import compact
-from trilith.ps.store.names import cursor_of, manifest_name
+from trilith.ps.store.compaction import compact, merge_runs, runs_to_merge
+from trilith.ps.store.names import base_name, block_name, cursor_of, manifest_name
 from trilith.ps.store.retention import prune
 from trilith.ps.store.settings import CompactSection, KeepSection
 from trilith.ps.store.tasks import StoreTask, run_in_place
@@ -66,13 +66,8 @@ class StoreUsage:
                 self._bytes += max(size - self._early.pop(at, 0), 0)
             self._since[at] = size
 
-    def add_bytes(self, size: int) -> None:
-        """Add the size of files that no checkpoint references yet to the store's total size."""
-        with self._changing:
-            self._bytes += size
-
-    def count(self, location: Location) -> None:
-        """Recount by listing the store. After StoreUnavailableError, the numbers are unchanged."""
+    def count(self, location: Location) -> Counter[str]:
+        """Recount by listing the store, and return the file sizes. StoreUnavailableError changes nothing."""
         with self._changing:
             self._since.clear()
         files = location.list()
@@ -91,12 +86,15 @@ class StoreUsage:
             lacking = sum(max(size - listed[at], 0) for at, size in late.items())
             self._early = {at: size for at, size in listed.items() if at not in self._checkpoints}
             self._bytes = sum(info.size for info in files) + lacking
+        return Counter({info.name: info.size for info in files})
 
 
 logger = logging.getLogger(__name__)
 
 # How long paused() waits for a running operation. This is shorter than an admin call's deadline.
 PAUSE_TIMEOUT_S = 300.0
+# A merge holds its input, its index, its result and the encoded result, with room for their growth.
+_MERGE_COPIES = 8
 
 
 @dataclass(frozen=True, slots=True)
@@ -104,6 +102,7 @@ class MaintenancePolicy:
     """The settings for merging a checkpoint store's files (compaction) and deleting old ones (pruning).
 
     compact_least_bytes: Incremental files must total this many bytes before their size triggers compaction.
+        A smaller model is always compacted into base snapshots.
     prune_checkpoints: The number of checkpoints between two prunings.
     in_place_bytes: Smaller compactions run in the calling thread, which is faster than starting a process.
     retry_first_s, retry_max_s: The first and longest delay of the exponential backoff.
@@ -184,7 +183,7 @@ class Maintenance:
         self._bytes_since_base += manifest.bytes_written
         self._checkpoints_since_prune += 1
         self.stored.add(manifest.at, manifest.bytes_written)
-        if self._is_compaction_due(manifest) or self._is_pruning_due():
+        if self._is_compaction_due() or self._is_pruning_due():
             self._due.set()
 
     @contextmanager
@@ -206,7 +205,7 @@ class Maintenance:
     def compact_now(self) -> None:
         """Compact the newest checkpoint in the caller's thread. Raises StoreError."""
         with self.paused():
-            self._compact()
+            self._compact(may_merge=False)
 
     def prune_now(self, *, dry_run: bool) -> PrunePlan:
         """Prune in the caller's thread, or only plan it with dry_run. Raises StoreError."""
@@ -222,11 +221,13 @@ class Maintenance:
         if self._thread.is_alive():
             self._thread.join(timeout_s)
 
-    def _is_compaction_due(self, manifest: Manifest) -> bool:
-        policy = self._policy
-        heavy = max(policy.compact_least_bytes, policy.compact_after.share * self._base_bytes)
-        blocks = max(len(chain.blocks) for chain in manifest.shards)
-        return blocks >= policy.compact_after.blocks or self._bytes_since_base >= heavy
+    def _is_compaction_due(self) -> bool:
+        blocks = max(len(chain.blocks) for chain in self._writer.chains)
+        return blocks >= self._policy.compact_after.blocks or self._has_changed_much()
+
+    def _has_changed_much(self) -> bool:
+        share_bytes = self._policy.compact_after.share * self._base_bytes
+        return self._bytes_since_base >= max(self._policy.compact_least_bytes, share_bytes)
 
     def _is_pruning_due(self) -> bool:
         return self._checkpoints_since_prune >= self._policy.prune_checkpoints
@@ -254,11 +255,10 @@ class Maintenance:
         """Run the operations that are due, and retry those that failed. Raises FencedError."""
         if "counting" in self._errors:
             self._attempt("counting", self._count)
-        manifest = self._last
-        if manifest is None:
+        if self._last is None:
             return
         compacted = False
-        if self._is_compaction_due(manifest):
+        if self._is_compaction_due():
             compacted = self._attempt("compaction", self._compact)
         else:
             self._errors.pop("compaction", None)
@@ -296,35 +296,62 @@ class Maintenance:
         return float(min(self._policy.retry_max_s, self._policy.retry_first_s * 2**doublings))
 
     def _count(self) -> None:
-        self.stored.count(self._location)
+        self._measure()
         self._report_kept()
 
-    def _compact(self) -> None:
-        """Merge each shard's incremental blocks into a new base snapshot.
-
-        1. Take the file lists of the newest checkpoint.
-        2. Write one base snapshot per shard, atomically.
-        3. Start future manifests from the new snapshots. Existing manifests do not change.
-        """
-        chains = [chain for chain in self._writer.chains if chain.blocks]  # 1
-        memory_bytes = self._policy.compact_after.memory_bytes
-        since_base = self._bytes_since_base
-        tasks = [
-            StoreTask("compacting", chain.shard, partial(_compact_chain, chain, memory_bytes))
+    def _measure(self) -> list[tuple[ShardChain, int, list[int]]]:
+        """List the store. Return each shard's chain with the sizes of its base snapshot and its blocks."""
+        chains, before = self._writer.chains, self._bytes_since_base
+        sizes = self.stored.count(self._location)
+        found = [
+            (
+                chain,
+                sizes[base_name(chain.shard, chain.base)] if chain.base else 0,
+                [sizes[block_name(chain.shard, at)] for at in chain.blocks],
+            )
             for chain in chains
         ]
-        # The size of the bases is unknown until this process has written some.
-        about_bytes = self._base_bytes + since_base if self._base_bytes else self.stored.bytes
-        run = run_in_place if about_bytes < self._policy.in_place_bytes else self._run_tasks
+        self._base_bytes = sum(base for _, base, _ in found)
+        self._bytes_since_base += sum(sum(blocks) for _, _, blocks in found) - before
+        return found
+
+    def _compact(self, *, may_merge: bool = True) -> None:
+        """Merge each shard's blocks into a new base snapshot or, if little has changed, with each other.
+
+        1. Take the file lists of the newest checkpoint.
+        2. Write the new files, each atomically.
+        3. Start future manifests from the new files. Existing manifests do not change.
+        """
+        policy, after = self._policy, self._policy.compact_after
+        sized = [(chain, sizes) for chain, _, sizes in self._measure() if chain.blocks]  # 1
+        plans = [
+            (one, runs_to_merge(one, sizes, after.memory_bytes // _MERGE_COPIES))
+            for one, sizes in sized
+        ]
+        total_bytes = self._base_bytes + self._bytes_since_base
+        may_merge &= total_bytes >= policy.compact_least_bytes and not self._has_changed_much()
+        run = run_in_place if total_bytes < policy.in_place_bytes else self._run_tasks
         self.compacting = True
         try:
-            sizes = run(self._location, tasks)  # 2
+            if may_merge and all(2 * len(runs) <= after.blocks for _, runs in plans):
+                merges = [
+                    StoreTask("compacting", one.shard, partial(_merge_chain, one, runs))
+                    for one, runs in plans
+                ]
+                for (chain, _), blocks in zip(plans, run(self._location, merges), strict=True):  # 2
+                    self._writer.adopt_merged(chain, blocks)  # 3
+            else:
+                tasks = [
+                    StoreTask(
+                        "compacting", one.shard, partial(_compact_chain, one, after.memory_bytes)
+                    )
+                    for one, _ in plans
+                ]
+                run(self._location, tasks)  # 2
+                self._writer.adopt_bases({one.shard: one.cursor for one, _ in plans})  # 3
         finally:
             self.compacting = False
-        self._writer.adopt_bases({chain.shard: chain.cursor for chain in chains})  # 3
-        self.stored.add_bytes(sum(sizes))
-        self._base_bytes = sum(sizes)
-        self._bytes_since_base -= since_base
+        self._measure()
 
     def _prune(self, catalog: CheckpointCatalog, *, dry_run: bool = False) -> PrunePlan:
         if not dry_run:
@@ -344,8 +371,7 @@ class Maintenance:
         )
         self._warn_about_doubt(found.doubtful)
         if not dry_run:
-            self.stored.count(self._location)
-            self._report_kept()
+            self._count()
         return found
 
     def _report_kept(self) -> None:
@@ -363,6 +389,12 @@ class Maintenance:
                 doubtful,
             )
         self._is_doubt_reported = doubtful > 0
+
+
+def _merge_chain(
+    chain: ShardChain, runs: list[list[Cursor]], location: Location, _: OnWritten
+) -> tuple[Cursor, ...]:
+    return merge_runs(location, chain.shard, runs)
 
 
 def _compact_chain(chain: ShardChain, memory_bytes: int, location: Location, _: OnWritten) -> int:

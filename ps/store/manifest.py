@@ -40,6 +40,7 @@ class ShardChain:
     """The files that restore one shard: a full snapshot, then incremental updates (`blocks`) in order.
 
     base: The snapshot's version, or None to start empty. positions: The restored shard's stream offsets.
+    Any block but the last may be a merged block (ps.store.names.merged_at).
     """
 
     shard: int
@@ -311,7 +312,7 @@ def _runs(cursors: tuple[Cursor, ...]) -> list[list[int]]:
 def _read_runs(fields: Fields) -> tuple[Cursor, ...]:
     cursors: list[Cursor] = []
     for run in fields.entries("run of blocks", 3):
-        epoch, generation, count = run.integer(), run.integer(), run.integer(1, _MOST_BLOCKS)
+        epoch, generation, count = run.integer(), run.signed(), run.integer(1, _MOST_BLOCKS)
         if len(cursors) + count > _MOST_BLOCKS:
             raise run.malformed(
                 f"gives one shard more than the limit of {_MOST_BLOCKS:,} incremental files"

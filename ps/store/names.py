@@ -3,9 +3,11 @@
 store.identity                                 the layout version
 claims/g000002.claim                           a lease; the highest fencing token wins
 blocks/shard-0003/e000000000042-g000002.block
+blocks/shard-0003/e000000000042-g000002.merged several blocks in one file, ending with this one
 bases/shard-0003/e000000000042-g000002.base
 commits/e000000000042-g000002.commit           a checkpoint's manifest, written last
 snapshots/NAME.snapshot                        a checkpoint that retention never deletes
+retired/g000000000007.offsets                  the stream offsets of deleted input files
 model.definition                               the job keys that concern the model
 serving.models                                 the models to serve, if the job has several
 guard.state                                    the guard's baseline of normal behavior
@@ -26,6 +28,7 @@ BASES = "bases"
 MANIFESTS = "commits"
 LEASES = "claims"
 SNAPSHOTS = "snapshots"
+RETIRED = "retired"
 IDENTITY = "store.identity"
 DEFINITION = "model.definition"
 SERVING = "serving.models"
@@ -35,16 +38,28 @@ WAITING = "waiting"
 # The snapshot that replicas serve while the guard has paused publishing. It exists only then.
 LAST_GOOD = "last-good"
 
-_CURSOR = re.compile(r"e(\d{12})-g(\d{6})\.(block|base|commit)")
+_CURSOR = re.compile(r"e(\d{12})-g(\d{6,})\.(block|merged|base|commit)")
 _LEASE = re.compile(r"g(\d{6,})\.claim")
+_RETIRED = re.compile(rf"{RETIRED}/g\d{{12}}\.offsets")
 _SHARD = re.compile(rf"(?:{BLOCKS}|{BASES})/shard-(\d{{4,}})/[^/]+")
 _SNAPSHOT = re.compile(rf"{SNAPSHOTS}/(.+)\.snapshot")
 _SNAPSHOT_NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,99}")
 
 
+def merged_at(at: Cursor) -> Cursor:
+    """Return the ID of the merged block that ends at a version. A negated token distinguishes it in a chain."""
+    return Cursor(at.epoch, -abs(at.generation))
+
+
+def version_of(at: Cursor) -> Cursor:
+    """Return the version at which a block of a chain ends, whether or not the block is merged."""
+    return Cursor(at.epoch, abs(at.generation))
+
+
 def block_name(shard: int, at: Cursor) -> str:
     """Return the path, within the store, of the file with a shard's changes up to model version `at`."""
-    return f"{BLOCKS}/shard-{shard:04d}/e{at.epoch:012d}-g{at.generation:06d}.block"
+    kind = "merged" if at.generation < 0 else "block"
+    return f"{BLOCKS}/shard-{shard:04d}/e{at.epoch:012d}-g{abs(at.generation):06d}.{kind}"
 
 
 def base_name(shard: int, at: Cursor) -> str:
@@ -57,6 +72,15 @@ def manifest_name(at: Cursor) -> str:
 
 def lease_name(fencing_token: int) -> str:
     return f"{LEASES}/g{fencing_token:06d}.claim"
+
+
+def retired_name(fencing_token: int) -> str:
+    return f"{RETIRED}/g{fencing_token:012d}.offsets"
+
+
+def retired_in(positions: dict[str, int]) -> list[str]:
+    """Return the file of retired offsets that a checkpoint's offsets refer to, as a list of at most one."""
+    return list(filter(_RETIRED.fullmatch, positions))
 
 
 def snapshot_file(name: str) -> str:
@@ -90,7 +114,8 @@ def snapshot_of(name: str) -> str | None:
 def cursor_of(name: str) -> Cursor | None:
     """Parse the model version and fencing token from a checkpoint file's name, or return None."""
     found = _CURSOR.fullmatch(name.rsplit("/", 1)[-1])
-    return Cursor(int(found[1]), int(found[2])) if found else None
+    sign = -1 if name.endswith(".merged") else 1
+    return Cursor(int(found[1]), sign * int(found[2])) if found else None
 
 
 def is_store_file(name: str) -> bool:
@@ -110,7 +135,7 @@ def is_store_file(name: str) -> bool:
         expected.add(lease_name(fencing_token))
     if snapshot is not None:
         expected.add(snapshot_file(snapshot))
-    return name in expected or name.startswith(f"{WAITING}/")
+    return name in expected or name.startswith((f"{WAITING}/", f"{RETIRED}/"))
 
 
 def is_snapshot_name(name: str) -> bool:

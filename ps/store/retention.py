@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, replace
+from itertools import accumulate, pairwise
 from typing import TYPE_CHECKING
 
 from trilith.base.errors import CorruptFileError, StoreError
@@ -13,10 +14,13 @@ from trilith.ps.store.names import (
     BLOCKS,
     LEASES,
     MANIFESTS,
+    RETIRED,
     base_name,
     block_name,
     lease_name,
     manifest_name,
+    retired_in,
+    version_of,
 )
 from trilith.ps.store.settings import KeepSection
 
@@ -33,6 +37,8 @@ if TYPE_CHECKING:
 _MICROSECONDS = 1_000_000
 # Only the newest lease matters. The others record recent writers.
 _LEASES_KEPT = 8
+# The longest gap between older checkpoints, as a fraction of the history. Each can cost a copy of the model.
+_LONGEST_GAP = 1 / 4
 
 
 @dataclass(frozen=True, slots=True)
@@ -95,7 +101,7 @@ def plan(
         leftovers=(
             *(manifest_name(at) for at in _old_damaged(inventory, kept)),
             *(lease_name(generation) for generation in inventory.fencing_tokens[:-_LEASES_KEPT]),
-            *(name for name in unfinished if name.startswith((BLOCKS, BASES, MANIFESTS))),
+            *(name for name in unfinished if name.startswith((BLOCKS, BASES, MANIFESTS, RETIRED))),
         ),
         bytes=sum(size for _, size in files),
         doubtful=len((_seemingly_old(order, limits.age_s, now_us) - too_old) & kept - pinned),
@@ -145,8 +151,9 @@ def prune(
     step("prune.1")
     location.delete([manifest_name(at) for at in planned.checkpoints])  # 2
     step("prune.2")
-    left = plan(  # 3
-        catalog.survey(),
+    inventory = catalog.survey()  # 3
+    left = plan(
+        inventory,
         KeepSection(checkpoints=None),
         now_us=now_us,
         chains=chains,
@@ -155,9 +162,16 @@ def prune(
     step("prune.3")
     location.delete(left.files)  # 4
     step("prune.4")
-    location.delete(planned.leftovers)  # 5
+    location.delete([*planned.leftovers, *_unused_retired(location, inventory)])  # 5
     step("prune.5")
     return replace(planned, files=left.files, bytes=left.bytes)
+
+
+def _unused_retired(location: Location, inventory: Inventory) -> list[str]:
+    """Return the files of retired offsets that no checkpoint needs. A newer one may be about to be used."""
+    used = {name for one in inventory.manifests.values() for name in retired_in(one.positions)}
+    names = {info.name for info in location.list(RETIRED)} if used else set()
+    return sorted(name for name in names - used if name < max(used))
 
 
 def _bytes_of(names: Sequence[str], location: Location, unfinished: Sequence[FileInfo]) -> int:
@@ -214,18 +228,37 @@ def _kept(
     order = newest_first(inventory.manifests)
     for at in sorted({*order[:1], *pinned}, key=age_order, reverse=True):
         keep(at)
+    history = _history([inventory.manifests[at] for at in order], limits.history_s)
     for rank, at in enumerate(order):
         if at in kept:
             continue
         manifest = inventory.manifests[at]
-        if limits.checkpoints is not None and rank >= limits.checkpoints:
-            break
+        if limits.checkpoints is not None and rank >= limits.checkpoints and at not in history:
+            continue
         if at in too_old:
             continue
         if limits.bytes is not None and reachable.bytes + reachable.added(manifest) > limits.bytes:
             break
         keep(at)
     return kept, reachable
+
+
+def _history(order: Sequence[Manifest], history_s: float | None) -> set[Cursor]:
+    """Thin out checkpoints, given newest first, so that no gap is longer than the age of its newer end.
+
+    Ages are sums of gaps. Downtime or a clock jump counts as one longest gap, so it cannot expire the history.
+    """
+    if history_s is None:
+        return set()
+    history_us = history_s * _MICROSECONDS
+    longest_us = int(history_us * _LONGEST_GAP)
+    gaps_us = (newer.created_us - older.created_us for newer, older in pairwise(order))
+    ages_us = [0, *accumulate(min(max(gap_us, 0), longest_us) for gap_us in gaps_us)]
+    ranks = [min(sum(age_us < history_us for age_us in ages_us), len(order) - 1)]
+    for rank in range(ranks[0] - 1, 0, -1):
+        if ages_us[ranks[-1]] - ages_us[rank - 1] > min(ages_us[rank - 1], longest_us):
+            ranks.append(rank)
+    return {order[rank].at for rank in ranks}
 
 
 def _unreachable(
@@ -243,7 +276,9 @@ def _unreachable(
     files = [
         (block_name(shard, at), size)
         for (shard, at), size in sorted(inventory.blocks.items())
-        if (shard, at) not in reachable.blocks and not is_of_the_next_checkpoint(at)
+        if (shard, at) not in reachable.blocks
+        and not is_of_the_next_checkpoint(at)
+        and version_of(at) not in chains.get(shard, ())
     ]
     files += [
         (base_name(shard, at), size)

@@ -14,7 +14,7 @@ class KeepSection:
     """The retention policy. A checkpoint is kept if it is within all limits. The newest is always kept."""
 
     checkpoints: int | None = key(
-        "Maximum number of checkpoints to keep. If null, there is no limit.",
+        "Number of most recent checkpoints to keep. If null, there is no limit.",
         200,
         ge=0,
         le=1 << 62,
@@ -29,10 +29,17 @@ class KeepSection:
     bytes: Size | None = key(
         "Maximum total size of all checkpoints. If null, there is no limit.", "50GiB", default=None
     )
+    history_s: Annotated[Duration, at_most("3650d")] | None = key(
+        "How far back a rollback can reach. Beyond `checkpoints`, a few older checkpoints are kept, at "
+        "growing intervals. `age` and `bytes` also apply to them. If null, none are kept.",
+        "7d",
+        name="history",
+        default=None,
+    )
 
     def check(self) -> None:
         """Raise SpecError if a limit is zero or negative."""
-        for name in ("checkpoints", "age_s", "bytes"):
+        for name in ("checkpoints", "age_s", "bytes", "history_s"):
             limit = getattr(self, name)
             if limit is not None and not limit > 0:
                 raise SpecError(
@@ -53,7 +60,12 @@ class CompactSection:
         default=1.0,
     )
     blocks: int = key(
-        "Compact when a shard has this many incremental blocks.", 100, ge=1, le=100_000, default=300
+        "Compact when a shard has this many incremental blocks. If they are small, they are only merged with "
+        "each other.",
+        100,
+        ge=1,
+        le=100_000,
+        default=300,
     )
     memory_bytes: Annotated[Size, at_most("1TiB")] = key(
         "Memory budget for compaction. The minimum is 1MiB.",
@@ -82,8 +94,8 @@ class StoreSection:
     )
     keep: KeepSection = key(
         "Retention policy, which limits the checkpoints that are kept.",
-        {"checkpoints": 1_000, "age": "7d"},
-        default=KeepSection(),
+        {"history": "1d", "bytes": "50GiB"},
+        default=KeepSection(history_s=86_400.0),
     )
     compact_after: CompactSection = key(
         "Thresholds for compacting incremental checkpoint blocks into a new full snapshot.",

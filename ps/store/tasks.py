@@ -1,8 +1,8 @@
 """Store tasks: one shard's part of a compaction or resharding, which any process can run (ADR 0075).
 
 A task is safe to run twice, concurrently, or after its coordinator was replaced. It reads immutable files and
-atomically writes at most one base snapshot, under a name that is never reused. It needs no lease, because the
-snapshot has no effect until a manifest references it.
+atomically writes a base snapshot or merged blocks, under names that are never reused. It needs no lease,
+because a file has no effect until a manifest references it.
 """
 
 from __future__ import annotations

@@ -17,14 +17,18 @@ from trilith.ps.store.names import (
     DEFINITION,
     IDENTITY,
     LEASES,
+    RETIRED,
     SERVING,
     base_name,
     block_name,
     cursor_of,
     fencing_token_of,
     is_store_file,
+    retired_in,
     shard_of,
+    version_of,
 )
+from trilith.ps.store.retired import with_retired
 from trilith.ps.store.serving_record import check_serving_record
 
 if TYPE_CHECKING:
@@ -113,6 +117,8 @@ def verify(
     for manifest in manifests:
         for name in inventory.missing(manifest):
             verification.problems.setdefault(name, "is missing")
+    for name in {name for manifest in manifests for name in retired_in(manifest.positions)}:
+        verification.check_retired(name)
     needed = {name for manifest in manifests for name in names_of(manifest)}
     return StoreVerification(
         url=location.url,
@@ -166,6 +172,11 @@ class _Verification:
             if self.on_progress is not None:
                 self.on_progress(done, total)
 
+    def check_retired(self, name: str) -> None:
+        if name not in {info.name for info in self.location.list(RETIRED)}:
+            self.problems[name] = "is missing"
+        self._record(name, partial(with_retired, self.location, {name: 0}))
+
     def state_of(self, manifest: Manifest) -> CheckpointState:
         """Return one checkpoint's result, given the problems found."""
         faults = [
@@ -177,6 +188,7 @@ class _Verification:
         faults += [problem for chain in manifest.shards for problem in self._out_of_order(chain)]
         damaged = {*self.problems, *(problem.name for problem in faults)}
         whole = not faults or self.inventory.chain_without(manifest, damaged) is not None
+        whole &= damaged.isdisjoint(retired_in(manifest.positions))
         return CheckpointState(manifest.at, whole, tuple(faults))
 
     def _read_one(self, name: str) -> None:
@@ -212,7 +224,9 @@ class _Verification:
 
     def _out_of_order(self, chain: ShardChain) -> list[FileProblem]:
         found = []
-        for before, at in zip((chain.base, *chain.blocks), chain.blocks, strict=False):
+        for before, at in zip(
+            (chain.base, *map(version_of, chain.blocks)), chain.blocks, strict=False
+        ):
             follows = self.follows.get((chain.shard, at))
             if follows is None or follows == before or (before is None and follows.epoch == 0):
                 continue

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 
 from trilith.base.errors import StoreError
 from trilith.ps.block.block import Cursor
+from trilith.ps.store.inventory import blocks_added
 from trilith.ps.store.manifest import Manifest, ShardChain, Skips, encode_manifest
 from trilith.ps.store.names import manifest_name
 from trilith.ps.stream import oldest
@@ -103,6 +104,17 @@ class StoreWriter:
         with self._changing:
             self._chains = tuple(
                 _from_base(chain, bases[chain.shard]) if chain.shard in bases else chain
+                for chain in self._chains
+            )
+
+    def adopt_merged(self, before: ShardChain, blocks: tuple[Cursor, ...]) -> None:
+        """Make future checkpoints list `blocks` in place of those of `before`, if they still continue it."""
+        with self._changing:
+            self._chains = tuple(
+                replace(chain, blocks=blocks + added)
+                if chain.shard == before.shard
+                and (added := blocks_added(before, chain)) is not None
+                else chain
                 for chain in self._chains
             )
 

@@ -21,6 +21,7 @@ from trilith.cluster.admin.job_target import JobTarget
 from trilith.cluster.coordinator import checkpoint_store
 from trilith.cluster.coordinator.coordinator import Coordinator
 from trilith.cluster.coordinator.operation_tracker import NO_REPORTER
+from trilith.cluster.coordinator.operations.retirement import Retirement
 from trilith.cluster.coordinator.parallelism import WorkerLimit
 from trilith.cluster.fleet.job_processes import make_replica, make_worker
 from trilith.ps.server.concurrent_shard import ShardServerLimits
@@ -71,6 +72,8 @@ class Setup:
     keep_checkpoints: int = 1_000
     prune_after_checkpoints: int = 30
     compact_after_blocks: int = 300
+    compact_least_bytes: int = 16 << 20
+    compact_share: float = 1.0
     log_blocks: int = 600
     rollback_bytes: int = 64 << 20
     is_local: bool = False
@@ -140,7 +143,7 @@ class Cluster:
             URL,
             setup.checkpoint_every_s,
             KeepSection(setup.keep_checkpoints),
-            CompactSection(blocks=setup.compact_after_blocks),
+            CompactSection(setup.compact_share, blocks=setup.compact_after_blocks),
         )
         self.plan = plan_for(
             self.stream, setup.shards, setup.batch_size, setup.sync_interval_s, store
@@ -291,7 +294,7 @@ class Cluster:
                 self._is_running = True
                 self.add_members(*self.size)
                 self.end_surplus()
-            coordinator.start()
+            coordinator.start(Retirement(coordinator).step)
             if instance.running is own:
                 self.target = JobTarget(coordinator)
             instance.fill(coordinator, own.name)
@@ -489,7 +492,10 @@ def simulated_cluster(setup: Setup, seed: int) -> Iterator[Cluster]:
     with simulation(seed) as scheduler, pytest.MonkeyPatch.context() as patch:
         cluster = Cluster(scheduler, setup)
         policy = partial(
-            MaintenancePolicy, prune_checkpoints=setup.prune_after_checkpoints, in_place_bytes=0
+            MaintenancePolicy,
+            prune_checkpoints=setup.prune_after_checkpoints,
+            in_place_bytes=0,
+            compact_least_bytes=setup.compact_least_bytes,
         )
         patch.setattr(checkpoint_store, "open_location", lambda _: cluster.store)
         patch.setattr(checkpoint_store, "MaintenancePolicy", policy)

@@ -20,6 +20,7 @@ from trilith.ps.store.inventory import names_of
 from trilith.ps.store.manifest import decode_manifest
 from trilith.ps.store.names import MANIFESTS
 from trilith.ps.store.restore import restore_shards
+from trilith.ps.store.retired import with_retired
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping
@@ -76,7 +77,9 @@ class Checker:
             return
         for chain, shard in zip(manifest.shards, restored, strict=True):
             found = counts_in(shard)
-            expected = expected_counts(chain.positions, manifest.skips, chain.shard, shards)
+            with self._scheduler.atomic():
+                positions = with_retired(self._cluster.store, chain.positions)
+            expected = expected_counts(positions, manifest.skips, chain.shard, shards)
             if found != expected or shard.positions() != dict(chain.positions):
                 self._scheduler.fail(
                     ONCE,

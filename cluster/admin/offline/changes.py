@@ -15,7 +15,7 @@ from trilith.ps.store.inventory import names_of
 from trilith.ps.store.lease import acquire_lease
 from trilith.ps.store.lease_record import LeaseHolder
 from trilith.ps.store.manifest import encode_manifest
-from trilith.ps.store.names import BASES, BLOCKS, IDENTITY, LEASES, LOCK, manifest_name
+from trilith.ps.store.names import BASES, BLOCKS, IDENTITY, LEASES, LOCK, RETIRED, manifest_name
 from trilith.ps.store.reshard import reshard_bases
 from trilith.ps.store.retention import prune as prune_store
 
@@ -39,7 +39,7 @@ _RESHARD_MEMORY_BYTES = 512 << 20
 _PIECE_BYTES = 8 << 20
 
 # The files that an interrupted copy leaves behind. They do not include a checkpoint.
-_PARTS_OF_A_COPY = (IDENTITY, LOCK, f"{LEASES}/", f"{BLOCKS}/", f"{BASES}/")
+_PARTS_OF_A_COPY = (IDENTITY, LOCK, f"{LEASES}/", f"{BLOCKS}/", f"{BASES}/", f"{RETIRED}/")
 
 
 @contextmanager

@@ -33,6 +33,7 @@ from trilith.cluster.coordinator.pace import beat_s, review_s
 from trilith.cluster.coordinator.reports import GuardStatus
 from trilith.ingest.errors import WorkerError
 from trilith.ps.store.names import GUARD, LAST_GOOD
+from trilith.ps.store.retired import with_retired
 from trilith.ps.store.snapshots import delete_snapshot
 from trilith.worker.errors import GuardError
 from trilith.worker.guard.guard import Guard, encode_guard, restore_guard
@@ -236,12 +237,13 @@ class PublishingGuard:
             coordinator.operations.turn,
             paused_workers(job, "the guard's rollback", PAUSE_WORKERS_S),
         ):
-            target = job.store.checkpoints("the guard").manifest_of(good.epoch)
+            store = job.store.checkpoints("the guard")
+            begins = with_retired(store.location, store.manifest_of(good.epoch).positions)
             present = commit_present(coordinator)
             skips: Skips = {
-                partition: ((target.positions.get(partition, 0), end),)
-                for partition, end in present.positions.items()
-                if end > target.positions.get(partition, 0)
+                partition: ((begins.get(partition, 0), end),)
+                for partition, end in with_retired(store.location, present.positions).items()
+                if end > begins.get(partition, 0)
             }
             report = roll_back(coordinator, good.epoch, skips)
         skipped = sum(end - begin for ranges in skips.values() for begin, end in ranges)

@@ -32,7 +32,7 @@ from trilith.ps.store.compatibility import differences
 from trilith.ps.store.description import describe
 from trilith.ps.store.reset_filter import filter_for
 from trilith.ps.store.writer import WrittenEpoch
-from trilith.ps.stream import stage_at
+from trilith.ps.stream import Stage, stage_at
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -87,25 +87,10 @@ def roll_back(
     ):
         began_s = job.clock.monotonic_s()
         present = commit_present(coordinator, requested)  # 2
-        requested.changes()
-        generation = job.store.draw()  # 3
-        ends = without_worker_state(target), without_worker_state(present)
-        newest = job.epochs.newest
-
-        def command(port: ShardPort) -> RolledBack:
-            return port.roll_back(job.term, *ends, generation, epoch=newest)
-
-        try:
-            went = _on_leaders(job, "roll back", command, requested)  # 4
-            manifest = _save(coordinator, target, left_out, went, requested)  # 5
-        except Exception:
-            # Include shards that did not respond, because their command may still arrive.
-            _restore_leaders(coordinator)
-            raise
         stage = stage_at(target.positions) or "history"
-        job.ownership.revoke(left_out, state_in(target), stage=stage)  # 6
-        for shard, led in job.leaders.all().items():  # 7
-            job.leaders.put(shard, replace(led, leader=replace(led.leader, generation=generation)))
+        manifest, generation, went = switch_to(
+            coordinator, target, present, left_out, stage, requested
+        )
     job.lifecycle.woken.set()
     job.fleet.nudge()
     left_s = coordinator.leadership.countdown(LOAD_S)
@@ -124,6 +109,37 @@ def roll_back(
         seconds=job.clock.monotonic_s() - began_s,
         learned_again=learned_again,
     )
+
+
+def switch_to(
+    coordinator: Coordinator,
+    target: Manifest,
+    present: Manifest,
+    left_out: Skips,
+    stage: Stage | None,
+    requested: WaitReporter,
+) -> tuple[Manifest, int, list[RolledBack]]:
+    """Perform steps 3 to 7 of roll_back(). Return the new checkpoint, its generation and the shards' results."""
+    job = coordinator.job
+    requested.changes()
+    generation = job.store.draw()  # 3
+    ends = without_worker_state(target), without_worker_state(present)
+    newest = job.epochs.newest
+
+    def command(port: ShardPort) -> RolledBack:
+        return port.roll_back(job.term, *ends, generation, epoch=newest)
+
+    try:
+        went = _on_leaders(job, "roll back", command, requested)  # 4
+        manifest = _save(coordinator, target, left_out, went, requested)  # 5
+    except Exception:
+        # Include shards that did not respond, because their command may still arrive.
+        _restore_leaders(coordinator)
+        raise
+    job.ownership.revoke(left_out, state_in(target), stage=stage)  # 6
+    for shard, led in job.leaders.all().items():  # 7
+        job.leaders.put(shard, replace(led, leader=replace(led.leader, generation=generation)))
+    return manifest, generation, went
 
 
 def plan_rollback(coordinator: Coordinator, epoch: int, skips: Skips) -> RollbackReport:

@@ -11,6 +11,7 @@ from trilith.base.contexts import Closing
 from trilith.base.errors import StoreError, StoreUnavailableError
 from trilith.base.rpc.tracing import start_tracing
 from trilith.cluster.coordinator.coordinator import Coordinator
+from trilith.cluster.coordinator.operations.retirement import Retirement
 from trilith.cluster.errors import RunError, UnsavedError
 from trilith.cluster.fleet.closed_loop import ClosedLoop
 from trilith.cluster.fleet.job_ports import JobPorts
@@ -247,7 +248,7 @@ class LocalRun(Closing):
         if self._is_started:
             return
         self._is_started = True
-        self.coordinator.start()
+        self.coordinator.start(Retirement(self.coordinator).step)
         self.coordinator.wait_whole(_WHOLE_S)
 
     def _follow(self, stop: threading.Event, *, hold: bool) -> Exception | None:

@@ -22,6 +22,7 @@ from trilith.base.errors import (
 from trilith.base.redaction import printable_url
 from trilith.base.rpc.tracing import start_tracing
 from trilith.cluster.coordinator.coordinator import Coordinator
+from trilith.cluster.coordinator.operations.retirement import Retirement
 from trilith.cluster.coordinator.pace import review_s
 from trilith.cluster.errors import ProcessStartError
 from trilith.cluster.fleet.job_ports import JobPorts
@@ -320,7 +321,7 @@ class CoordinatorActor:
             else:
                 self._wait_up(coordinator, limit_s + _COMPILE_S)
             self._step = "restoring the shards"
-            coordinator.start()  # 3
+            coordinator.start(Retirement(coordinator).step)  # 3
             # Otherwise no replica would appear to be serving until its next heartbeat.
             for report in self._fleet.replica_reports:
                 coordinator.replica_heartbeat(report)

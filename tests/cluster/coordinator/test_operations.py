@@ -204,3 +204,25 @@ def test_concurrent_operations_run_one_at_a_time(make_world: Callable[..., World
     for checkpoint in pinned:
         world.check_checkpoint(CheckpointCatalog(world.cluster.store).read_epoch(checkpoint.epoch))
     world.finish_and_check()
+
+
+def test_merged_blocks_survive_a_failover_a_reshard_and_a_rollback(
+    make_world: Callable[..., World],
+) -> None:
+    world = make_world(
+        batch_size=2, replicas=1, compact_after_blocks=6, compact_least_bytes=1, compact_share=1_000
+    )
+    world.stream.limit = 1
+    world.start()
+    for limit in range(1, 13):
+        world.train_to(limit, saved=True)
+    merged = world.newest()
+    assert any(at.generation < 0 for at in merged.shards[0].blocks)
+    world.restart(world.leader(0))
+    world.train_to(20)
+    world.target.reshard(3, dry_run=False)
+    world.target.rollback(merged.at.epoch, {}, dry_run=False)
+    world.train_to(None)
+    world.until(lambda: world.checker.replicas_hold({}), "the replica has all records")
+    world.finish_and_check()
+    world.checker.check_retained()

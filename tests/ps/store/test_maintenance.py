@@ -14,19 +14,23 @@ from tests.ps.store.models import commit
 from trilith.base.clock import ManualClock, SystemClock
 from trilith.base.errors import FencedError, StoreUnavailableError
 from trilith.ps.block.block import Cursor
+from trilith.ps.net.feed_store import StoredBlocks
 from trilith.ps.shard import Shard, ShardSpec
 from trilith.ps.store import compaction
 from trilith.ps.store import maintenance as maintenance_module
 from trilith.ps.store.catalog import CheckpointCatalog
 from trilith.ps.store.description import describe
+from trilith.ps.store.inventory import names_of
 from trilith.ps.store.lease import acquire_lease
 from trilith.ps.store.lease_record import LeaseHolder
 from trilith.ps.store.maintenance import Maintenance, MaintenancePolicy, StoreUsage
 from trilith.ps.store.manifest import ShardChain
-from trilith.ps.store.names import BASES, block_name, manifest_name
+from trilith.ps.store.names import BASES, block_name, manifest_name, merged_at
 from trilith.ps.store.opening import open_location
+from trilith.ps.store.restore import restore_shards
 from trilith.ps.store.settings import CompactSection, KeepSection
 from trilith.ps.store.tasks import run_in_place
+from trilith.ps.store.verify import verify
 from trilith.ps.store.writer import StoreWriter
 
 if TYPE_CHECKING:
@@ -283,3 +287,51 @@ def bytes_in(location: Location) -> int:
 
 def _compacting() -> set[threading.Thread]:
     return {thread for thread in threading.enumerate() if thread.name == "compact"}
+
+
+def test_small_changes_are_merged_without_rewriting_the_model(saved: Saved) -> None:
+    saved.save(3)
+    saved.maintenance.compact_now()
+    location, catalog, [base] = (
+        saved.location,
+        CheckpointCatalog(saved.location),
+        bases(saved.location),
+    )
+    after = CompactSection(blocks=10, share=1_000)
+    policy = MaintenancePolicy(KeepSection(checkpoints=12), after, compact_least_bytes=1)
+    [follower] = restore_shards(location, catalog.newest_intact(), [saved.shard.spec])
+    feed = StoredBlocks(location, model="m", clock=saved.clock, poll_every_s=0)
+    for step in range(40):
+        saved.save(1)
+        newest = catalog.newest_intact()
+        assert len(newest.shards[0].blocks) <= 10
+        restarted = Maintenance(location, saved.writer, policy, clock=saved.clock)
+        restarted._count()
+        restarted.record(newest)
+        restarted._keep_up()
+        assert (restarted.error, bases(location)) == (None, [base])
+        for block in feed.read(0, 1, follower.cursor) if step % 13 == 0 else ():
+            follower.apply(block)
+    assert all(one.whole and not one.faults for one in verify(location).checkpoints)
+    *_, merged = (name for name in names_of(newest) if name.endswith(".merged"))
+    for manifest in (newest, catalog.chain_without(newest, [merged])):
+        [restored] = restore_shards(location, manifest, [saved.shard.spec])
+        assert restored.digest() == follower.digest() == saved.shard.digest()
+
+
+def test_merging_rewrites_each_byte_a_few_times() -> None:
+    sizes: dict[Cursor, int] = {}
+    written = 0
+    for epoch in range(1, 86_400):
+        sizes[Cursor(epoch, 1)] = 1
+        if len(sizes) >= 300:
+            runs = compaction.runs_to_merge(
+                ShardChain(0, None, (*sizes,)), [*sizes.values()], 10_000
+            )
+            written += sum(sizes[at] for run in runs if len(run) > 1 for at in run)
+            sizes = {
+                merged_at(run[-1]) if run[1:] else run[0]: sum(map(sizes.get, run)) for run in runs
+            }
+            assert len(sizes) <= 30
+            assert max(sizes.values()) <= 10_000
+    assert written <= 5 * 86_400

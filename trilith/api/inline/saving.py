@@ -26,6 +26,7 @@ from trilith.ps.store.manifest import ShardChain
 from trilith.ps.store.opening import open_location
 from trilith.ps.store.resume import Restorer
 from trilith.ps.store.retention import prune
+from trilith.ps.store.retired import with_retired
 from trilith.ps.store.settings import CompactSection, KeepSection, StoreSection
 from trilith.ps.store.snapshots import create_snapshot
 from trilith.ps.store.writer import WrittenEpoch
@@ -100,6 +101,9 @@ def from_store(
     as_stored = specs_for(plan, location, manifest)
     plan = plan if manifest.aligned else replace(plan, shards=as_stored)
     shards = _restorer(location, notify).restore(manifest, plan.shards)
+    for shard in shards:  # the model may be saved to another store
+        positions = with_retired(location, shard.positions())
+        shard.adopt(replace(shard.current_header(), positions=positions))
     engine = _taken_over(plan, shards, state_in(manifest), clock)
     engine.stored[os.path.realpath(location.url)] = _records(manifest)
     return engine

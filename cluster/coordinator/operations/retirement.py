@@ -1,0 +1,86 @@
+"""Move the offsets of deleted input files from the shards to the store, and back if they return (ADR 0129)."""
+
+from __future__ import annotations
+
+from collections import Counter
+from dataclasses import replace
+from typing import TYPE_CHECKING
+
+from trilith.base.errors import OperationCancelledError, PsError
+from trilith.cluster.coordinator.barrier import paused_workers
+from trilith.cluster.coordinator.operations.rollback import switch_to
+from trilith.cluster.coordinator.operations.snapshot import commit_present
+from trilith.ingest.sources.passes import name_in_pass, name_in_source, pass_of
+from trilith.ps.store.names import retired_name
+from trilith.ps.store.retired import with_retired, write_retired
+from trilith.ps.stream import has_fingerprint
+
+if TYPE_CHECKING:
+    from trilith.cluster.coordinator.coordinator import Coordinator
+    from trilith.ps.store.manifest import Manifest
+    from trilith.ps.stream import Positions
+
+# Retiring pauses training for two checkpoints, so it waits until this many offsets are unused.
+_FEWEST = 100
+# No partitions are assigned during an attempt, so it gives up soon, and backs off.
+_WAIT_S, _LONGEST_RETRY_S = 5.0, 600.0
+_WHAT = "moving the offsets of deleted input files"
+
+
+class Retirement:
+    """Retires offsets by a rollback to the present that changes no weights, and is therefore atomic."""
+
+    def __init__(self, coordinator: Coordinator) -> None:
+        self._coordinator, self._job = coordinator, coordinator.job
+        self._next_s, self._retry_s = self._job.clock.monotonic_s(), _WAIT_S
+
+    def step(self, listed: set[str]) -> bool:
+        """Retire or restore offsets if that is due. Return whether assigning the `listed` partitions must wait."""
+        coordinator, job, newest = self._coordinator, self._job, self._job.store.newest
+        if newest is None or not listed or job.clock.monotonic_s() < self._next_s:
+            return False
+        # A replay with delayed labels needs the offsets to delete its served values.
+        is_due = job.plan.train.delay is None and len(_gone(newest.positions, listed)) >= _FEWEST
+        if not is_due and not job.ownership.returned:
+            return False
+        if not job.leaders.routing_table.is_whole:
+            return True
+        try:
+            coordinator.checkpoints.commit()  # workers must not pause for a store that is down
+            with (
+                coordinator.operations.begun(_WHAT) as requested,
+                coordinator.operations.alone(requested, None, timeout_s=_WAIT_S),
+                paused_workers(job, _WHAT, _WAIT_S, requested),
+                coordinator.leadership.suspended(_WAIT_S, requested),
+                coordinator.checkpoints.alone(requested),
+            ):
+                present = commit_present(coordinator, requested)
+                target = self._target(present, listed)
+                switch_to(coordinator, target, present, job.ownership.skips, None, requested)
+        except PsError as error:
+            self._next_s = job.clock.monotonic_s() + self._retry_s
+            self._retry_s = min(2 * self._retry_s, _LONGEST_RETRY_S)
+            if not isinstance(error, OperationCancelledError):
+                raise
+            return False
+        self._retry_s = _WAIT_S
+        job.lifecycle.woken.set()
+        return True
+
+    def _target(self, present: Manifest, listed: set[str]) -> Manifest:
+        """Write the retired offsets, and return a rollback target that has their sums instead."""
+        store, state = self._job.store.checkpoints(_WHAT), self._job.members.merged()
+        file = retired_name(store.draw())
+        positions = Counter(with_retired(store.location, present.positions))
+        retired = {name: positions.pop(name) for name in _gone(positions, listed)}
+        write_retired(store.location, file, retired)
+        for name, offset in retired.items():
+            positions[name_in_pass(file, pass_of(name))] += offset
+        worker = present.worker if state is None else state.without(retired).encode()
+        return replace(present, shards=(), positions=dict(positions), worker=worker)
+
+
+def _gone(positions: Positions, listed: set[str]) -> list[str]:
+    """Return the partitions of unlisted files, except the last, whose name shows the job's stage."""
+    unlisted = (name for name in positions.keys() - listed if name_in_source(name) not in listed)
+    return sorted(filter(has_fingerprint, unlisted))[:-1]

@@ -1,0 +1,112 @@
+"""The offsets of deleted files leave the checkpoints. The checker verifies that each record counts once."""
+
+import pytest
+
+from trilith.cluster.coordinator.operations import retirement
+from trilith.cluster.coordinator.stream_state import state_in
+from trilith.ps.store.block_file import read_block
+from trilith.ps.store.names import RETIRED, retired_in
+from trilith.ps.store.retired import with_retired
+from trilith.ps.store.verify import verify
+
+A, B, C, D = FILES = [f"{name}.csv@{name * 12}" for name in "abcd"]
+
+
+@pytest.fixture
+def trained(make_world, monkeypatch):
+    """Return a function that trains on the first half of each file."""
+    monkeypatch.setattr(retirement, "_FEWEST", 2)
+    monkeypatch.setattr("trilith.cluster.coordinator.ownership._POLL_S", 0.5)
+
+    def make(**settings):
+        world = make_world(lengths=dict.fromkeys(FILES, 10), workers=2, **settings)
+        world.stream.limit = 5
+        world.start()
+        world.train_to(5, saved=True)
+        return world
+
+    return make
+
+
+def list_only(world, *names):
+    world.stream.partitions = lambda: list(names)
+
+
+def retire(world):
+    list_only(world, D)
+    world.until(lambda: A not in world.checker.newest.positions, "the offsets are retired")
+    return world.checker.newest
+
+
+def test_only_the_sum_of_retired_offsets_stays_in_a_checkpoint(trained):
+    world = trained(replicas=1)
+    newest, store = retire(world), world.cluster.store
+    [file] = retired_in(newest.positions)
+    assert newest.positions == {C: 5, D: 5, file: 10}
+    assert (state_in(newest).positions, state_in(newest).examples) == ({C: 5, D: 5}, 20)
+    assert A not in read_block(store, 0, newest.shards[0].cursor).owners
+    assert with_retired(store, newest.positions) == dict.fromkeys(FILES, 5)
+    list_only(world, *FILES)
+    world.train_to(None)
+    world.until(lambda: world.checker.replicas_hold({}), "the replica has all records")
+    assert state_in(world.finish_and_check()).examples == 40
+
+
+@pytest.mark.parametrize("event", ["restart", "takeover", "failover", "reshard", "rollback"])
+def test_a_file_that_returns_resumes_at_its_offset(trained, event):
+    world = trained(standbys=int(event == "failover"))
+    before, retired = world.checker.newest, retire(world)
+    if event == "reshard":
+        world.target.reshard(3, dry_run=False)
+    elif event == "restart":
+        world.coordinator.stop()
+    list_only(world, *FILES)
+    if event == "restart":
+        world.start()
+    elif event == "takeover":
+        world.replace_coordinator()
+    elif event == "failover":
+        world.restart(world.leader(0))
+    for target in (retired, before, retired) if event == "rollback" else ():
+        world.train_to(8)
+        world.target.rollback(target.at.epoch, {}, dry_run=False)
+    world.finish_and_check()
+
+
+@pytest.mark.parametrize("is_returning", [False, True])
+@pytest.mark.parametrize("victim", ["shard", "coordinator"])
+def test_a_crash_while_offsets_move_loses_none(trained, victim, is_returning):
+    world = trained(standbys=1)
+    if is_returning:
+        retire(world)
+    dies = world.leader(1) if victim == "shard" else world.cluster.coordinator_instance
+    crashed = world.before("roll_back", world.leader(1), lambda: world.restart(dies))
+    list_only(world, *(FILES if is_returning else [D]))
+    world.until(crashed.is_set, "the process has died")
+    list_only(world, *FILES)
+    world.wait_for_leaders()
+    world.finish_and_check()
+
+
+def test_an_empty_listing_retires_nothing(trained):
+    world = trained()
+    list_only(world)
+    world.scheduler.sleep(3)
+    list_only(world, *FILES)
+    world.finish_and_check()
+    assert not world.cluster.store.list(RETIRED)
+
+
+def test_files_of_offsets_are_pruned_and_verified(trained):
+    world = trained(keep_checkpoints=1)
+    retire(world)
+    list_only(world, *FILES)
+    world.train_to(6, saved=True)
+    [file], store = retired_in(retire(world).positions), world.cluster.store
+    world.coordinator.job.store.prune(dry_run=False)
+    world.coordinator.stop()
+    assert [info.name for info in store.list(RETIRED)] == [file]
+    assert not verify(store).problems
+    store.write(file, [b"damaged"])
+    found = verify(store)
+    assert ([one.name for one in found.problems], found.newest_intact) == ([file], None)
