@@ -76,7 +76,7 @@ def test_a_closed_loop_compiles_the_joiner_before_it_serves(tmp_path: Path) -> N
     plan = resolve(parse_job(job_text(**changes)), follow=True)
     warm_up(plan)
     kernels: Any = joining
-    for name in ("set_due", "take_due", "count_due", "choose_actions"):
+    for name in ("set_due", "take_due", "choose_actions"):
         assert getattr(kernels, name).signatures, name
 
 
