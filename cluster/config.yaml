@@ -7,8 +7,10 @@
 #   ray exec cluster/config.yaml 'trilith train ~/trilith/jobs/JOB.yaml --cluster auto'
 #   ray down cluster/config.yaml            terminates all machines; the checkpoint store remains
 #
-# Ray starts the machines that a job's `cluster` section requires. For example:
+# Ray starts the machines that a job's `cluster` section requires. This example holds 970 million
+# embeddings of the default FM (see docs/guides/sizing.md):
 #
+#   serve: {parts: 6}
 #   cluster:
 #     shards: 4
 #     standbys: 1
@@ -16,9 +18,9 @@
 #     replicas: 2
 #     standby_apart: required
 #     resources:
-#       shard: {num_cpus: 4, memory: 80GiB, custom: {shard: 1}}      # on nodes of type shard
+#       shard: {num_cpus: 4, memory: 32GiB, custom: {shard: 1}}      # on nodes of type shard
 #       worker: {num_cpus: 4, custom: {compute: 1}}                 # on nodes of type compute
-#       replica: {num_cpus: 2, memory: 16GiB, custom: {compute: 1}}
+#       replica: {num_cpus: 2, memory: 32GiB, custom: {compute: 1}}
 
 cluster_name: trilith
 
@@ -64,8 +66,8 @@ available_node_types:
         labels: {"trilith.role": "shard"}
         node_config:
             <<: *machine
-            # CHANGE: this type has 128 GiB, of which Ray offers 70%. A shard needs embeddings × bytes each × 1.3.
-            InstanceType: r7i.4xlarge
+            # CHANGE: this type has 64 GiB, of which Ray offers 70%. A shard needs 1.3 times its rows, plus 1.5 GiB.
+            InstanceType: r7i.2xlarge
 
     # Compute nodes for workers and replicas. The job recovers from their loss quickly, so spot instances are fine.
     compute:
@@ -75,7 +77,7 @@ available_node_types:
         labels: {"trilith.role": "compute"}
         node_config:
             <<: *machine
-            InstanceType: c7i.4xlarge          # CHANGE
+            InstanceType: m7i.4xlarge          # CHANGE: a replica needs up to twice its rows
             InstanceMarketOptions: {MarketType: spot}
 
 head_node_type: head
