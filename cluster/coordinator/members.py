@@ -193,7 +193,10 @@ class Members:
             self._changed.wait(timeout_s)
 
     def wait_for(self, holds: Callable[[], bool], timeout_s: float) -> bool:
-        """Wait until `holds` is true, checking after each heartbeat. Return False on timeout."""
+        """Wait until `holds` is true, checking after each heartbeat. Return False on timeout.
+
+        `holds` runs under the lock, so it must not call merged().
+        """
         with self._changed:
             return self._changed.wait_for(holds, timeout_s)
 

@@ -176,8 +176,7 @@ def test_a_rollback_leads_back_into_history(tmp_path: Path) -> None:
         members = run.coordinator.job.members
 
         def has_all() -> bool:
-            state = members.merged()
-            return state is not None and state.examples == 300
+            return sum(one.examples for one in members.states()) == 300
 
         try:
             assert members.wait_for(has_all, 60)
