@@ -129,6 +129,6 @@ def calls_of(handle: RemoteShard) -> tuple[Callable[[], object], ...]:
         lambda: handle.push(make_push(1, 0, 10)),
         lambda: handle.fence({"p": 1}),
         handle.positions,
-        handle.base,
+        lambda: list(handle.base()),
         lambda: handle.read(Cursor(0, 0), 0.0),
     )
