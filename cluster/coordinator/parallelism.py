@@ -47,7 +47,7 @@ class Parallelism:
         if first_us and 0 <= batches < _SAMPLE_BATCHES:
             return
         self._sample_start = examples, event_ts_us
-        # The latest event time stands still in later passes, however sparse the stream is.
+        # The latest event time does not advance in later passes, however sparse the stream is.
         is_timed = elapsed_s > 0 or (elapsed_s == 0 and self._train.passes == 1)
         if first_us and batches > 0 and is_timed:
             self._samples.append(batches * self._drift_s / elapsed_s if elapsed_s else inf)
