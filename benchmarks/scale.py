@@ -151,6 +151,8 @@ class ScaleRun:
         with self._step("update"):
             snapshot = self._admin.create_snapshot("original")
             self._add_file("second.parquet", updated)
+        # Without a checkpoint, the killed shard would retrain while the other is ahead, and get other weights.
+        self._admin.create_snapshot("updated")
         self._expected = predict()
         if np.allclose(self._expected, original, atol=1e-5):
             raise RuntimeError("the update did not change the predictions")
