@@ -19,6 +19,8 @@ from trilith.model.batch import Batch, FidColumn
 from trilith.model.errors import FeatureError
 from trilith.model.features.vector import EncodedText, Vector
 from trilith.model.lookup import LookupBuilder
+from trilith.model.models.mlp import warm_up_layers
+from trilith.model.pipeline import Pipeline
 from trilith.model.retrieval_logs import retrieval_logs
 from trilith.model.stacking import stacking_of
 from trilith.ps.buckets import specs_by_shard
@@ -113,6 +115,8 @@ def _warm_up_training(plan: Plan, specs: Sequence[ShardSpec], duty: ProcessRole)
         keep_embeddings(shards[0].table(next(iter(layout.tables))), np.empty(0, np.uint64), 0)
     heads = len(plan.examples.label.loss.heads)
     warm_up_learner(learner, layout, heads, len(features.counted_numbers))
+    if Pipeline.of(model).is_layered and duty != "shard":
+        warm_up_layers()
     if stacking_of(model) is not None and (is_alone or duty == "shard"):
         warm_up_stacking()
     if plan.train.metrics.frozen_s is not None and is_alone:

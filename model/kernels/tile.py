@@ -12,9 +12,11 @@ from trilith.ps.kernels.intrinsics import address_of, cgutils, intrinsic, splat
 # The shape of a tile: 8 accumulators of 8 floats each keep both AVX2 multipliers busy.
 ROWS = 4
 COLUMNS = 16
+# The columns of a tile that has only one row.
+WIDE = ROWS * COLUMNS
 
 
-def _tile(rows: int) -> Any:
+def _tile(rows: int, columns: int = COLUMNS) -> Any:
     """Build the LLVM intrinsic that computes a tile of a matrix product with `rows` rows."""
 
     @intrinsic
@@ -35,20 +37,20 @@ def _tile(rows: int) -> Any:
         out_width: Any,
         floor: Any,
     ) -> Any:
-        """Compute one 16-column tile of max(floor, start + x @ panel) and write it to `out`.
+        """Compute one tile of max(floor, start + x @ panel) and write it to `out`.
 
         Each `*_at` is an offset into its flat array. Column k < depth of x is multiplied with row
         lines[lines_at + k] of the panel. NaN is preserved.
         """
         at = types.int64
         sig = types.void(x, at, at, lines, at, at, panel, at, start, at, out, at, at, types.float32)
-        return sig, _codegen(rows)
+        return sig, _codegen(rows, columns)
 
     return multiply
 
 
-def _codegen(rows: int) -> Any:
-    lanes = ir.VectorType(ir.FloatType(), COLUMNS)
+def _codegen(rows: int, columns: int) -> Any:
+    lanes = ir.VectorType(ir.FloatType(), columns)
     many = ir.IntType(64)
 
     def vector(context: Any, builder: Any, kind: Any, array: Any, at: Any) -> Any:
@@ -64,20 +66,20 @@ def _codegen(rows: int) -> Any:
             builder.store(begin, total)
         # A fused multiply-add, if the CPU supports it.
         muladd = cgutils.get_or_insert_function(
-            builder.module, ir.FunctionType(lanes, [lanes] * 3), "llvm.fmuladd.v16f32"
+            builder.module, ir.FunctionType(lanes, [lanes] * 3), f"llvm.fmuladd.v{columns}f32"
         )
         with cgutils.for_range(builder, depth) as loop:
             line = builder.load(
                 address_of(context, builder, kinds[3], lines, builder.add(lines_at, loop.index))
             )
-            weights_at = builder.add(panel_at, builder.mul(line, many(COLUMNS)))
+            weights_at = builder.add(panel_at, builder.mul(line, many(columns)))
             weights = builder.load(vector(context, builder, kinds[6], panel, weights_at), align=4)
             for i, total in enumerate(sums):
                 at = builder.add(x_at, builder.add(builder.mul(x_width, many(i)), loop.index))
                 one = builder.load(address_of(context, builder, kinds[0], x, at))
-                one = splat(builder, one, COLUMNS)
+                one = splat(builder, one, columns)
                 builder.store(builder.call(muladd, [one, weights, builder.load(total)]), total)
-        least = splat(builder, floor, COLUMNS)
+        least = splat(builder, floor, columns)
         for i, total in enumerate(sums):
             found = builder.load(total)
             found = builder.select(builder.fcmp_ordered("<", found, least), least, found)
@@ -90,3 +92,4 @@ def _codegen(rows: int) -> Any:
 
 multiply_row: Any = _tile(1)
 multiply_rows: Any = _tile(ROWS)
+multiply_wide_row: Any = _tile(1, WIDE)

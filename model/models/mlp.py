@@ -8,8 +8,11 @@ from typing import TYPE_CHECKING, Protocol
 import numpy as np
 
 from trilith.model.kernels.layers import bias_relu, relu_gradient
+from trilith.model.kernels.sparse_product import BLOCK, sparse_backward
+from trilith.model.kernels.tile import WIDE
 from trilith.model.model import DenseShape
 from trilith.model.models.packed_mlp import PackedMlp
+from trilith.model.scratch import aligned
 from trilith.ps.table.arrays import for_kernel
 
 if TYPE_CHECKING:
@@ -19,6 +22,10 @@ if TYPE_CHECKING:
     from trilith.model.graph import Value
     from trilith.model.scratch import Scratch
     from trilith.ps.dense import Parts
+
+# Skipping inactive units beats BLAS up to this share of active ones, if a batch pays for transposing the weights.
+_MOST_ACTIVE, _LEAST_EXAMPLES = 0.25, 256
+_SAMPLED_EXAMPLES = 16
 
 
 class Product(Protocol):
@@ -38,9 +45,29 @@ class MatrixProduct:
         np.matmul(x, weight, out=out)
 
     def backward(self, x: F32, weight: F32, dout: F32, dx: F32) -> F32:
+        if len(x) >= _LEAST_EXAMPLES and x.shape[1] % WIDE == 0:
+            sample = dout[:: len(x) // _SAMPLED_EXAMPLES]
+            if np.count_nonzero(sample != 0) <= _MOST_ACTIVE * sample.size:
+                return _sparse_backward(x, weight, dout, dx)
         np.matmul(dout, weight.T, out=dx)
         dweight: F32 = x.T @ dout
         return dweight
+
+
+def _sparse_backward(x: F32, weight: F32, dout: F32, dx: F32) -> F32:
+    units = weight.shape[1]
+    by_unit, dweight = aligned(2 * weight.size).reshape(2, units, -1)
+    by_unit[:], dweight[:] = weight.T, 0
+    size = units * (BLOCK + 1)
+    scratch = np.zeros(units, np.int64), np.empty(size, np.float32), np.empty(size, np.int64)
+    sparse_backward(x.ravel(), by_unit.ravel(), dout.ravel(), dx.ravel(), dweight.ravel(), *scratch)
+    transposed: F32 = dweight.T.copy()
+    return transposed
+
+
+def warm_up_layers() -> None:
+    """Compile the kernel for sparse gradients, which a warm-up batch is too small to reach."""
+    _sparse_backward(*np.zeros((4, WIDE, WIDE), np.float32))
 
 
 class Mlp:

@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from trilith.model.scratch import Scratch
 
 # With fewer examples per row, summing precomputed rows costs as much as the full product.
-_EXAMPLES_PER_ROW = 6
+_EXAMPLES_PER_ROW = 3.5
 # In smaller batches, few fields repeat their IDs often enough.
 _LEAST_EXAMPLES = 256
 

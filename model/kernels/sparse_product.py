@@ -1,0 +1,63 @@
+"""Backpropagate through a matrix product whose output gradient is mostly zero, as it is after a ReLU.
+
+All arrays are flat and contiguous, whatever their documented shape.
+"""
+
+from __future__ import annotations
+
+import numpy as np
+
+from trilith.base.arrays import F32, I64, Int
+from trilith.base.jit.decorators import inlined, kernel
+from trilith.model.kernels.tile import WIDE, multiply_wide_row
+from trilith.ps.kernels.intrinsics import load, store
+
+# The examples whose inputs stay in the cache while all units read them.
+BLOCK = 120
+_ZERO, _NO_FLOOR = np.float32(0), np.float32(-np.inf)
+
+
+@inlined
+def _add_rows(
+    out: F32, row: Int, width: Int, matrix: F32, scales: F32, lines: I64, at: Int, count: Int
+) -> None:
+    """Add scaled rows of `matrix` to out[row]. A line is the offset of a row divided by WIDE."""
+    for column in range(0, width, WIDE):
+        to = row * width + column
+        multiply_wide_row(
+            scales, at, 0, lines, at, count, matrix, column, out, to, out, to, 0, _NO_FLOOR
+        )
+
+
+@kernel
+def sparse_backward(
+    x: F32, weight: F32, dout: F32, dx: F32, dweight: F32, counts: I64, scales: F32, lines: I64
+) -> None:
+    """Set dx = dout @ weight, and add dout.T @ x to `dweight`.
+
+    x, dx: float32[n, k], with k a multiple of WIDE. dout: float32[n, m]. weight, dweight: float32[m, k].
+    counts: int64[m], all zero. scales, lines: Scratch space for m * (BLOCK + 1) values.
+    """
+    m = len(counts)
+    k, n, own = len(weight) // m, len(dout) // m, m * BLOCK
+    tiles = k // WIDE
+    for begin in range(0, n, BLOCK):
+        for i in range(begin, min(begin + BLOCK, n)):
+            end = own
+            for j in range(m):  # without a branch, which would be unpredictable
+                store(lines, end, j)
+                end += load(dout, i * m + j) != _ZERO
+            for at in range(own, end):
+                j = load(lines, at)
+                gradient, seen = load(dout, i * m + j), load(counts, j)
+                store(scales, at, gradient)
+                store(lines, at, j * tiles)
+                store(scales, j * BLOCK + seen, gradient)
+                store(lines, j * BLOCK + seen, i * tiles)
+                store(counts, j, seen + 1)
+            for at in range(i * k, i * k + k):
+                store(dx, at, _ZERO)
+            _add_rows(dx, i, k, weight, scales, lines, own, end - own)
+        for j in range(m):
+            _add_rows(dweight, j, k, x, scales, lines, j * BLOCK, load(counts, j))
+            store(counts, j, 0)
