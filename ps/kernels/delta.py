@@ -10,7 +10,6 @@ from trilith.ps.kernels.hashing import mix64
 from trilith.ps.kernels.index import (
     CLOCK_S,
     NEXT_ROW,
-    REMOVED,
     TAGS_PER_LINE,
     find,
     first_line,
@@ -149,24 +148,6 @@ def load_new(
         if i >= 0:
             row = take_row(t, layout, load(fids, i), load(mixed, i & _WRAP))
             _write_row(t, layout, row, i, last_seen_s, weights, state, has_state)
-
-
-@kernel
-def mark_changed(
-    t: TableArrays, layout: RowLayout, fids: U64, epoch: np.uint32, removed: U64
-) -> None:
-    """Mark feature IDs for the next sync to replicas: as changed if they have a row, and otherwise removed.
-
-    The `removed` array must have space for all of the IDs.
-    """
-    for i in range(fids.shape[0]):
-        fid = load(fids, i)
-        row = find(t, layout.stride // 2, fid, mix64(fid))
-        if row >= 0:
-            touch(t, layout, row, epoch)
-        else:
-            store(removed, t.counters[REMOVED], fid)
-            t.counters[REMOVED] += 1
 
 
 @kernel

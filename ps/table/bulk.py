@@ -79,9 +79,3 @@ def upsert(
         mixed,
         found,
     )
-
-
-def mark_changed(rows: TableRows, fids: U64) -> None:
-    fids = as_fids(fids)
-    room = rows.room_for_removals(fids.size)
-    delta.mark_changed(rows.arrays, rows.layout, fids, rows.epoch, room)

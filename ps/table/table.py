@@ -369,10 +369,6 @@ class Table:
         """Allocate physical memory for this many rows in advance. Loading may run concurrently."""
         self._rows.commit_memory(rows)
 
-    def mark_changed(self, fids: U64) -> None:
-        """Include these feature IDs in the next model update: as changed, or as removed if they have no row."""
-        bulk.mark_changed(self._rows, fids)
-
     def forget_changes(self) -> None:
         """Clear the record of which rows changed since the last model update. Raises SealInProgressError."""
         self._sealing.forget_changes()

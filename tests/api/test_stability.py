@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import pickle
-from dataclasses import replace
 
 import numpy as np
 import pyarrow as pa
@@ -119,8 +118,7 @@ def diverge(monkeypatch, where):
             shard._dense.lend(examples.dense)[1][0] = np.nan
         else:
             rows = table.export()
-            table.load(replace(rows, weights=rows.weights * np.nan))
-            table.mark_changed(rows.fids)
+            table.upsert(rows.fids, rows.weights * np.nan, rows.state, rows.last_seen_s)
         return found
 
     monkeypatch.setattr(Shard, "learn_examples", diverging)

@@ -33,7 +33,6 @@ writes = st.one_of(
     st.tuples(st.just("push"), chosen, seconds),
     st.tuples(st.just("remove"), chosen, seconds),
     st.tuples(st.just("upsert"), chosen, seconds),
-    st.tuples(st.just("mark"), chosen, seconds),
     st.tuples(st.just("expire"), st.integers(0, 200), seconds),
 )
 gathers = st.tuples(st.just("gather"), st.integers(0, 40), st.just(0))
@@ -74,8 +73,6 @@ class Twin:
                 table.push(gradients(fids_of(argument), 1.0, self.width), now_s=self.now_s)
             elif what == "remove":
                 table.remove(fids_of(argument))
-            elif what == "mark":
-                table.mark_changed(fids_of(argument))
             elif len(table) + len(argument) <= (table.spec.capacity_rows or 0):
                 n = len(argument)
                 weights = np.full((n, self.width), self.now_s, np.float32)

@@ -133,17 +133,6 @@ def test_arrays_may_be_read_only_strided_or_out_of_line() -> None:
         np.testing.assert_array_equal(table.pull(change.fids), original.pull(change.fids))
 
 
-def test_marking_fids_as_changed_hands_them_over_again() -> None:
-    table = taught(fids_of(range(10)))
-    table.forget_changes()
-    assert none_changed(table)
-    table.mark_changed(fids_of([2, 3, 77, 2, 78]))
-    change = table.seal()
-    assert change.fids.tolist() == [2, 3]
-    assert change.removed.tolist() == [77, 78]
-    assert none_changed(table)
-
-
 def test_forgotten_changes_are_not_sealed_but_later_ones_are() -> None:
     table = taught(fids_of(range(100)))
     table.remove(fids_of([7]))
