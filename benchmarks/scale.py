@@ -21,6 +21,8 @@ from __future__ import annotations
 
 import argparse
 import json
+import multiprocessing
+import os
 import re
 import subprocess
 import sys
@@ -28,7 +30,7 @@ import tempfile
 import threading
 import time
 from collections import Counter
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import ProcessPoolExecutor, ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -259,6 +261,13 @@ class ScaleRun:
         notify(f"{name:18}" + "".join(f"{found[column]:15,.0f}" for column in _COLUMNS))
 
 
+def measure(rows: int, served_as: str) -> dict[str, Figures]:
+    """Return the metrics of each step at one model size."""
+    with ExitStack() as stack:
+        (run := ScaleRun(rows, served_as, stack)).run()
+    return run.steps
+
+
 def passes(results: dict[int, dict[str, Figures]]) -> bool:
     """Report each step's growth in cost per row, and return whether all targets are met."""
     small, large = min(results), max(results)
@@ -289,12 +298,13 @@ def main() -> None:
     options = parser.parse_args()
     check_installed(["ray"])
     use_temporary_home()
+    # gRPC's fork handlers can abort the processes that Ray starts. Only a new process reads this setting.
+    os.environ["GRPC_ENABLE_FORK_SUPPORT"] = "0"
     results = {}
     for rows in sorted(options.rows):
         notify(f"\n{f'{rows:,} rows':18}" + "".join(f"{name:>15}" for name in _COLUMNS))
-        with ExitStack() as stack:
-            (run := ScaleRun(rows, options.served_as, stack)).run()
-        results[rows] = run.steps
+        with ProcessPoolExecutor(1, multiprocessing.get_context("spawn")) as process:
+            results[rows] = process.submit(measure, rows, options.served_as).result()
         if options.json is not None:
             options.json.parent.mkdir(parents=True, exist_ok=True)
             options.json.write_text(json.dumps(results, indent=2) + "\n")
