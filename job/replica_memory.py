@@ -31,11 +31,18 @@ def check_replica_memory(plan: Plan, stored: Mapping[str, int], errors: ErrorLoc
         # The mix of tables is unknown, so assume the one that is smallest in a replica.
         most = min(most, *(cluster.shards * limit * each / row_bytes(one) for one, each in served))
     now = sum(stored.get(one.name, 0) * each for one, each in served)
-    model, room = max(now, most if most < math.inf else 0), rows_budget(needs.replica.memory_bytes)
-    if model > room * plan.serve.parts:
+    model = max(now, most if most < math.inf else 0)
+
+    def room(parts: int) -> int:
+        # After a shard fails, all replicas reload their rows of it at once, while they serve the old ones.
+        return rows_budget(needs.replica.memory_bytes or 0, 1 + min(parts / cluster.shards, 1))
+
+    if model > room(parts := plan.serve.parts) * parts:
+        enough = math.ceil(model / room(cluster.shards))
+        enough = next((n for n in range(parts, cluster.shards) if model <= room(n) * n), enough)
         errors.reject(
             ("cluster", "resources", "replica", "memory"),
-            f"a replica has room for {size(room)} of rows, but the served model "
+            f"a replica has room for {size(room(parts))} of rows, but the served model "
             f"{'has' if model == now else 'can grow to'} {size(model)}; raise this memory, set serve.parts "
-            f"to {math.ceil(model / room)}, or shrink the model with served_as or train.memory",
+            f"to {enough}, or shrink the model with served_as or train.memory",
         )

@@ -44,9 +44,9 @@ def row_bytes(spec: TableSpec) -> int:
     return 4 * row_layout(spec.width, spec.state_width).stride + _INDEX_BYTES
 
 
-def rows_budget(process_bytes: int) -> int:
-    """Return how much of a process's memory its rows may take."""
-    return math.ceil(max(process_bytes - _PROCESS_BYTES, process_bytes / 4) / _PEAK)
+def rows_budget(process_bytes: int, copies: float = 1.0) -> int:
+    """Return how much of a process's memory its rows may take, if it holds up to `copies` of them."""
+    return math.ceil(max(process_bytes - _PROCESS_BYTES, process_bytes / 4) / max(_PEAK, copies))
 
 
 def reserved_rows(spec: TableSpec, each_bytes: int | None = None) -> int:

@@ -69,16 +69,17 @@ def test_a_full_job_warns_serves_and_counts_once_through_a_failover(
 
 def validated(file):
     result = CliRunner().invoke(app, ["job", "validate", str(file), "--no-data"])
-    return re.sub(r"\s+", " ", result.output) if result.exit_code else "valid"
+    return re.sub(r"\s+", " ", result.output) if result.exit_code else "accepted"
 
 
 @pytest.mark.parametrize(
     ("keys", "expected"),
     [
-        ({}, "set serve.parts to 17"),
-        ({"serve": {"parts": 17}}, "valid"),
-        ({"train": {"memory": "4GiB"}}, "valid"),
-        ({"tables": {"default": {"capacity_rows": 10**8}}}, "valid"),
+        ({}, "set serve.parts to 26"),
+        ({"serve": {"parts": 25}}, "set serve.parts to 26"),
+        ({"serve": {"parts": 26}}, "accepted"),
+        ({"train": {"memory": "3GiB"}}, "accepted"),
+        ({"tables": {"default": {"capacity_rows": 10**8}}}, "accepted"),
         ({"tables": {"default": {"capacity_rows": 10**9}}}, "can grow to 52.2 GiB"),
     ],
 )
@@ -88,6 +89,14 @@ def test_validate_rejects_replicas_that_cannot_hold_the_model(tmp_path, keys, ex
         "resources": {"shard": {"memory": "80GiB"}, "replica": {"memory": "16GiB"}},
     }
     file = write_job(tmp_path, model={"kind": "fm", "dim": 8}, cluster=cluster, **keys)
+    assert expected in validated(file)
+
+
+@pytest.mark.parametrize(("shards", "expected"), [(1, "room for 7.2 GiB"), (4, "accepted")])
+def test_a_replica_needs_room_to_reload_one_shard(tmp_path, shards, expected):
+    cluster = {"shards": shards, "resources": {"replica": {"memory": "16GiB"}}}
+    train = {"memory": f"{12 // shards}GiB"}
+    file = write_job(tmp_path, model={"kind": "fm", "dim": 8}, cluster=cluster, train=train)
     assert expected in validated(file)
 
 
@@ -101,11 +110,17 @@ def test_every_way_of_training_keeps_the_limit(how, on_full):
     model = trilith.Model(
         "logistic", label="y", features={"id": "categorical"}, train=train, **keys
     )
-    if how == "single":
-        for n in range(900):
-            model.learn_one({"id": f"u{n}"}, n % 2)
-    else:
-        model.fit({"id": [f"u{n}" for n in range(900)], "y": [0, 1] * 450})
+
+    def learn():
+        if how == "single":
+            for n in range(900):
+                model.learn_one({"id": f"u{n}"}, n % 2)
+        else:
+            model.fit({"id": [f"u{n}" for n in range(900)], "y": [0, 1] * 450})
+
+    with pytest.warns(trilith.DataWarning, match="reached its memory limit") as warned:
+        learn()
+    assert len(warned) == 1
     shards = model._engine("shards").shards
     assert all(1 <= shard.budget.fill <= 1.25 for shard in shards)
     tables = [shard.table("default").stats() for shard in shards]
@@ -118,7 +133,8 @@ def test_a_full_recommender_keeps_recommending(on_full):
     train = {"memory": "1MB", "on_full": on_full, "batch_size": 16}
     model = trilith.Model("recommender", user="user", item="item", train=train)
     items = [f"i{n if n % 2 else n % 30}" for n in range(2_000)]
-    model.fit({"user": [f"u{n // 5}" for n in range(2_000)], "item": items})
+    with pytest.warns(trilith.DataWarning, match="reached its memory limit"):
+        model.fit({"user": [f"u{n // 5}" for n in range(2_000)], "item": items})
     assert 1 <= model._engine("shards").shards[0].budget.fill <= 1.1
     for user in ("u0", "u399"):
         assert len(model.recommend({"user": user}, k=5).items) == 5

@@ -45,6 +45,7 @@ if TYPE_CHECKING:
 
 # Features and pairs are inferred again within the first single records. Each revision retrains on them.
 _FIRST_RECORDS, _MOST_REVISIONS = 1_000, 10
+_MEMORY_CHECK_CALLS = 256
 
 _NO_DELAY = "a label delay ends with each call; pass a table that spans much more than the delay"
 
@@ -132,6 +133,8 @@ class Fitted:
             floats = {name: [one] for name, one in record.items() if isinstance(one, float)}
             for note in rounded_ids(plan.examples.features, pa.table(floats)):
                 warn(note)
+        if not fitted.single_calls % _MEMORY_CHECK_CALLS:
+            fitted.check_memory()
         fitted.single.learn(record)
         if records is not None:
             records.append(deepcopy(record))
@@ -170,6 +173,14 @@ class Fitted:
         cause = _NO_DELAY if ignores_delay else unreliable(self.flushed().ledger.metrics)
         if cause:
             self._warn_once(f"the metrics are unreliable: {cause}")
+
+    def check_memory(self) -> None:
+        """Warn once if the model has reached its memory limit."""
+        if any(shard.budget.fill >= 1 for shard in self.engine.shards):
+            self._warn_once(
+                "the model has reached its memory limit, so its tables no longer grow (train.on_full); "
+                "raise train.memory, or set a ttl or an admission rule"
+            )
 
     def train(self, data: TableData | FileData, *, is_first: bool) -> None:
         """Train on the data, and warn about its problems. An exception gets a note on how far the call got."""
@@ -246,6 +257,7 @@ class Fitted:
         delay_us = (plan.train.delay and plan.train.delay.delay_us) or 0
         is_short = 0 < engine.event_ts_us - began_us < delay_us
         self.check_metrics(ignores_delay=is_short and not is_resumed)
+        self.check_memory()
         if new := ledger.retimed - retimed:
             warn(f"{new:,} records are far ahead in time, and were given their neighbors' time")
         if new := ledger.late - late:
