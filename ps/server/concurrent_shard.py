@@ -39,8 +39,6 @@ _ROW_BYTES, _FLOAT_BYTES = 76, 4
 _ALL_ROWS = 1 << 62
 # If another call holds the lock longer than this, poll() returns the previous status.
 _POLL_S = 0.02
-# The longest that training waits for another thread's next pull. See learn_examples().
-_PULL_WAIT_S = 0.005
 # A pseudo-partition whose owner is the generation of the latest rollback, so that blocks carry it to
 # standbys.
 _ROLLBACK = "@rollback"
@@ -104,9 +102,6 @@ class ConcurrentShard:
             shard.budget.limit_bytes = limits.rows_bytes // (shards if limits.is_shared else 1)
         self._lock = FairLock()
         self._sealing = threading.Lock()
-        self._training, self._pulled = FairLock(), threading.Event()
-        # The thread that trained last, if it pulls before each batch.
-        self._trainer: int | None = None
         self._is_leading = False
         self._aligner = SharedAligner()
         # A shard that has led may hold updates since its last block that no other copy has.
@@ -154,8 +149,6 @@ class ConcurrentShard:
         """Read weights for a worker. Raises NotLeadingError if this process is not the shard's leader."""
         with self._lock:
             self._must_lead("a pull")
-            if self._trainer is not None:
-                self._pulled.set()
             return self._shard.begin_pull(fids, dense=dense).result()
 
     def push(self, push: Push) -> PushReceipt:
@@ -165,19 +158,10 @@ class ConcurrentShard:
             return self._shard.push(push)
 
     def learn_examples(self, examples: ExamplePush) -> F32 | None:
-        """Train one example at a time. Raises NotLeadingError if this process is not the shard's leader.
-
-        The thread that trained last pulls first, so that it computes its layers during this call. Otherwise
-        both threads would pull together, and wait for each other in every batch (a lock convoy).
-        """
-        with self._training:
-            if self._trainer not in (None, threading.get_ident()):
-                self._pulled.wait(_PULL_WAIT_S)
-            with self._lock:
-                self._must_lead("per-example training")
-                self._trainer = None if examples.vectors is None else threading.get_ident()
-                self._pulled.clear()
-                return self._shard.learn_examples(examples)
+        """Train one example at a time. Raises NotLeadingError if this process is not the shard's leader."""
+        with self._lock:
+            self._must_lead("per-example training")
+            return self._shard.learn_examples(examples)
 
     def weights(self, most_rows: int) -> ShardWeights | None:
         """Copy the weights, blocking other calls. Raises NotLeadingError if not the shard's leader."""
