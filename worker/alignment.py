@@ -50,6 +50,7 @@ class Alignment:
         is_over: Callable[[], bool],
     ) -> None:
         self.is_strict = membership.drift_ticks is None
+        self.share = len(membership.partitions) / membership.partitions_in_job
         self._shard = shard
         self._reader = (generation, membership.partitions[0])
         self._membership: Membership | None = membership

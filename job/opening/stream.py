@@ -76,7 +76,9 @@ def open_stream(
     for number, stream in passes(
         plan, partitions, states, skips, only_uneven, is_over, windows, until, unread
     ):
-        size_at = batch_sizes(plan.train, len(states)) if _splits_freely(plan, stage) else None
+        size_at = (
+            _batch_sizes(plan, states, number, windows) if _splits_freely(plan, stage) else None
+        )
         delay = None if number else plan.train.delay
         is_loop = plan.train.metrics.loop is not None and stage != "history"
         prepared = prepare(
@@ -127,7 +129,7 @@ def passes(
             plan,
             source,
             number,
-            batch_sizes(plan.train, len(states)),
+            _batch_sizes(plan, states, number, windows),
             is_over,
             unread,
             windows,
@@ -135,7 +137,7 @@ def passes(
             until=until,
             pass_number=plan.train.passes if is_held_out and not number else number,
         )
-        place = sum(offset for name, offset in at.items() if pass_of(name) == number)
+        place = _records_in_pass(at, number)
         stream = reader.read(
             [name_in_pass(name, number) for name in partitions],
             states,
@@ -144,6 +146,21 @@ def passes(
             only_uneven=only_uneven,
         )
         yield number, drop_skipped(stream, skips_in_pass(skips, number))
+
+
+def _records_in_pass(at: Positions, number: int) -> int:
+    return sum(offset for name, offset in at.items() if pass_of(name) == number)
+
+
+def _batch_sizes(
+    plan: Plan, states: Sequence[Positions], number: int, windows: Windows | None
+) -> Callable[[int], int]:
+    """Return a worker's batch size by position. It follows the model's age, to which all workers add."""
+    size_at = batch_sizes(plan.train, len(states))
+    if windows is None:
+        return size_at
+    first = _records_in_pass(oldest(states), number)
+    return lambda place: size_at(min(place, first) + int(max(place - first, 0) / windows.share))
 
 
 def _reader(

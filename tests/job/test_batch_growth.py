@@ -1,5 +1,7 @@
 """The default batch size grows only if that changes no prediction, or for the layers of an older model."""
 
+from types import SimpleNamespace
+
 import numpy as np
 import pytest
 
@@ -8,6 +10,7 @@ from trilith.base.clock import ManualClock
 from trilith.cluster.fleet.local.run import LocalRun
 from trilith.job import parse_job
 from trilith.job.opening.runtime import ProcessCounts
+from trilith.job.opening.stream import _batch_sizes
 from trilith.job.planner import resolve
 from trilith.job.recipe.training_mode import batch_sizes
 
@@ -59,6 +62,12 @@ def test_batches_are_fixed_if_their_size_affects_predictions(changes):
 def test_batches_of_deepfm_double_after_a_thousand_batches(spread):
     plan = plan_of(spread, model={"kind": "deepfm"}, store={"url": "s3://bucket/store"})
     assert sizes_of(plan) == [64, 64, 128, 256, 4_096]
+
+
+def test_batches_grow_with_the_records_of_all_workers():
+    plan, states = plan_of(model={"kind": "deepfm"}), [{"a": 40_000, "b": 25_536}]
+    size_at = _batch_sizes(plan, states, 0, SimpleNamespace(share=0.25))
+    assert [size_at(65_536 + own) for own in (0, 16_383, 16_384)] == [128, 128, 256]
 
 
 def test_batches_of_layers_with_statistics_and_slates_grow_later():

@@ -29,6 +29,9 @@ TICKS_PER_PASS = 1 << 32
 class Windows(Protocol):
     """The interface that keeps workers in step by granting each one event-time windows to read."""
 
+    # The worker's share of the job's partitions.
+    share: float
+
     def window(self, ticks: Sequence[int], fits_until: int) -> Window | None: ...
 
     def hand_over(self, records: int) -> None: ...
