@@ -257,6 +257,10 @@ class CheckpointStore:
         """Delete checkpoints beyond the retention limits, synchronously. Raises StoreError, CorruptFileError."""
         return self._maintenance.prune_now(dry_run=dry_run)
 
+    def compaction_abandoned(self) -> AbstractContextManager[None]:
+        """Cancel compaction, for an operation that replaces all base snapshots."""
+        return self._maintenance.abandoning()
+
     def maintenance_held(self) -> AbstractContextManager[None]:
         """Pause compaction and pruning. Raises StoreUnavailableError if a running task takes too long to end."""
         return self._maintenance.paused()

@@ -117,6 +117,10 @@ class MaintenancePolicy:
     retry_max_s: float = 60.0
 
 
+class _AbandonedError(Exception):
+    """A compaction was canceled, because an operation replaces all base snapshots."""
+
+
 class Maintenance:
     """A background thread that compacts a checkpoint store and deletes old checkpoints.
 
@@ -163,7 +167,7 @@ class Maintenance:
         self._errors: dict[str, str] = {}
         self._reported: set[tuple[str, str]] = set()
         self._failures_in_a_row = 0
-        self.compacting = False
+        self.compacting = self._is_abandoned = False
         self.stored = StoreUsage()
         self._thread = threading.Thread(target=self._run, name="compact", daemon=True)
 
@@ -201,6 +205,19 @@ class Maintenance:
             yield
         finally:
             self._lock.release()
+
+    @contextmanager
+    def abandoning(self) -> Iterator[None]:
+        """Cancel a running compaction, and start none within the context. Only one thread may use this."""
+        self._is_abandoned = True
+        try:
+            yield
+        finally:
+            self._is_abandoned = False
+
+    def _check_wanted(self, _written_bytes: int) -> None:
+        if self._is_abandoned:
+            raise _AbandonedError
 
     def compact_now(self) -> None:
         """Compact the newest checkpoint in the caller's thread. Raises StoreError."""
@@ -258,7 +275,7 @@ class Maintenance:
         if self._last is None:
             return
         compacted = False
-        if self._is_compaction_due():
+        if self._is_compaction_due() and not self._is_abandoned:
             compacted = self._attempt("compaction", self._compact)
         else:
             self._errors.pop("compaction", None)
@@ -270,6 +287,8 @@ class Maintenance:
         try:
             with self._lock:
                 do()
+        except _AbandonedError:
+            return False
         except FencedError:
             raise
         except (StoreError, CorruptFileError) as error:
@@ -338,7 +357,8 @@ class Maintenance:
                     StoreTask("compacting", one.shard, partial(_merge_chain, one, runs))
                     for one, runs in plans
                 ]
-                for (chain, _), blocks in zip(plans, run(self._location, merges), strict=True):  # 2
+                merged = run(self._location, merges, self._check_wanted)  # 2
+                for (chain, _), blocks in zip(plans, merged, strict=True):
                     self._writer.adopt_merged(chain, blocks)  # 3
             else:
                 tasks = [
@@ -347,7 +367,7 @@ class Maintenance:
                     )
                     for one, _ in plans
                 ]
-                run(self._location, tasks)  # 2
+                run(self._location, tasks, self._check_wanted)  # 2
                 self._writer.adopt_bases({one.shard: one.cursor for one, _ in plans})  # 3
         finally:
             self.compacting = False
@@ -397,5 +417,9 @@ def _merge_chain(
     return merge_runs(location, chain.shard, runs)
 
 
-def _compact_chain(chain: ShardChain, memory_bytes: int, location: Location, _: OnWritten) -> int:
-    return compact(location, chain, memory_bytes=memory_bytes)
+def _compact_chain(
+    chain: ShardChain, memory_bytes: int, location: Location, on_written: OnWritten
+) -> int:
+    return compact(
+        location, chain, memory_bytes=memory_bytes, on_progress=lambda n, _: on_written(n)
+    )

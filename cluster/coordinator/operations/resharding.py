@@ -86,8 +86,10 @@ def _reshard(coordinator: Coordinator, shards: int, requested: WaitReporter) -> 
     job = coordinator.job
     store, specs = _checked(coordinator, shards)
     before = job.shards
-    await_maintenance(job, store, requested)
+    with store.compaction_abandoned():
+        await_maintenance(job, store, requested)
     with (
+        store.compaction_abandoned(),
         store.maintenance_held(),
         paused_workers(job, "resharding", PAUSE_WORKERS_S, requested),  # 2
         coordinator.leadership.suspended(_REPLACED_S, requested),

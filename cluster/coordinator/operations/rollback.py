@@ -228,7 +228,7 @@ def _rewrite(job: CoordinatorContext, target: Manifest, skips: Skips) -> Manifes
     """Commit the target as new base snapshots. No live copy of a shard is recent enough to lead after that."""
     store, damaged = job.store.checkpoints("rollback"), set[str]()
     source, convert = target, filter_for(target, job.layout.specs)
-    with store.maintenance_held():
+    with store.compaction_abandoned(), store.maintenance_held():
         before, chains = store.chains, None
         while chains is None:
             at = Cursor(job.epochs.next(), store.draw())

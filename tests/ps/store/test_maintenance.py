@@ -121,6 +121,31 @@ def test_nobody_compacts_or_prunes_while_maintenance_is_held(saved: Saved) -> No
     assert len(bases(saved.location)) == 1
 
 
+def test_an_abandoned_compaction_leaves_nothing_and_runs_again_later(tmp_path, monkeypatch):
+    began, resumed = threading.Event(), threading.Event()
+
+    def slow(*arguments, **options):
+        began.set()
+        resumed.wait(DEADLINE_S)
+        return compaction.compact(*arguments, **options)
+
+    monkeypatch.setattr(maintenance_module, "compact", slow)
+    saved = Saved(str(tmp_path), replace(KEEP_ALL, compact_after=CompactSection(blocks=3)))
+    try:
+        saved.save(3)
+        assert began.wait(DEADLINE_S)
+        with saved.maintenance.abandoning():
+            resumed.set()
+            with saved.maintenance.paused():
+                assert not [one for one in (tmp_path / BASES).rglob("*") if one.is_file()]
+                assert saved.maintenance.error is None
+        saved.save(1)
+        until(lambda: bases(saved.location))
+    finally:
+        saved.maintenance.close(DEADLINE_S)
+        saved.lease.release()
+
+
 def test_who_has_been_replaced_deletes_nothing(tmp_path: Path) -> None:
     policy = MaintenancePolicy(keep=KeepSection(checkpoints=1), prune_checkpoints=1 << 30)
     saved = Saved(str(tmp_path), policy)
