@@ -2,6 +2,7 @@
 
     python -m benchmarks.scale                          5 and 50 million rows; needs 23 GB of memory and 30 GB of disk
     python -m benchmarks.scale --rows 200000 2000000
+    python -m benchmarks.scale --update 1               roll back all rows, which goes through the store
 
 For each size, one process trains the model. A one-node Ray cluster then serves it with two shards and two replicas,
 through these steps: start, update (a snapshot, then training on 2% of the rows), kill a shard, kill a replica, reshard
@@ -58,7 +59,6 @@ if TYPE_CHECKING:
 
 # Each record creates one row per feature, so wide records build a large model quickly.
 _FEATURES = [f"id{number}" for number in range(25)]
-_UPDATED_ONE_IN = 50
 _REQUEST_S, _POLL_S, _STEP_S = 0.05, 0.5, 1_800.0
 _MOST_GROWTH = 1.3
 _ROLES = ("shard", "replica", "coordinator")
@@ -120,10 +120,10 @@ def repeating(call: Callable[[], object], pause_s: float) -> Iterator[None]:
 class ScaleRun:
     """One model size: its job, its clients, and the metrics of each step. `stack` ends what it starts."""
 
-    def __init__(self, rows: int, served_as: str, stack: ExitStack) -> None:
+    def __init__(self, rows: int, served_as: str, updated_one_in: int, stack: ExitStack) -> None:
         self.steps: dict[str, Figures] = {}
         self._stack = stack
-        self._served_as = served_as
+        self._served_as, self._updated_one_in = served_as, updated_one_in
         self._folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="trilith-")))
         self._ids = np.arange(rows // len(_FEATURES))
         self._records = 0
@@ -142,7 +142,7 @@ class ScaleRun:
         with self._step("start"):
             self._serve(cluster)
         client = self._stack.enter_context(PredictClient(from_admin(self._address), timeout_s=5.0))
-        updated = self._ids[::_UPDATED_ONE_IN]
+        updated = self._ids[:: self._updated_one_in]
         items = [dict.fromkeys(_FEATURES, int(one)) for one in updated[:: 1 + len(updated) // 20]]
 
         def predict() -> F32:
@@ -261,10 +261,10 @@ class ScaleRun:
         notify(f"{name:18}" + "".join(f"{found[column]:15,.0f}" for column in _COLUMNS))
 
 
-def measure(rows: int, served_as: str) -> dict[str, Figures]:
+def measure(rows: int, served_as: str, updated_one_in: int) -> dict[str, Figures]:
     """Return the metrics of each step at one model size."""
     with ExitStack() as stack:
-        (run := ScaleRun(rows, served_as, stack)).run()
+        (run := ScaleRun(rows, served_as, updated_one_in, stack)).run()
     return run.steps
 
 
@@ -294,6 +294,7 @@ def main() -> None:
     add = parser.add_argument
     add("--rows", type=int, nargs="+", default=[5_000_000, 50_000_000], help="the model sizes")
     add("--served-as", default="float16", help="the precision of the replicas (float16)")
+    add("--update", type=int, default=50, metavar="N", help="update one row in N (50)")
     add("--json", type=Path, metavar="FILE", help="write the results to this JSON file")
     options = parser.parse_args()
     check_installed(["ray"])
@@ -304,7 +305,9 @@ def main() -> None:
     for rows in sorted(options.rows):
         notify(f"\n{f'{rows:,} rows':18}" + "".join(f"{name:>15}" for name in _COLUMNS))
         with ProcessPoolExecutor(1, multiprocessing.get_context("spawn")) as process:
-            results[rows] = process.submit(measure, rows, options.served_as).result()
+            results[rows] = process.submit(
+                measure, rows, options.served_as, options.update
+            ).result()
         if options.json is not None:
             options.json.parent.mkdir(parents=True, exist_ok=True)
             options.json.write_text(json.dumps(results, indent=2) + "\n")

@@ -73,15 +73,18 @@ def limits(costs: UnitCosts, job: Job) -> dict[str, float]:
 def _compaction_limit(costs: UnitCosts, job: Job, settings: CompactSection) -> float:
     """Return the highest rate at which a shard's compaction ends before the next is due, at one checkpoint a second.
 
-    It reads the base snapshot once, and the blocks once for each `memory` of changed rows.
+    It reads the base snapshot once, and the blocks once for each `memory` of changed rows. Until the chain is
+    half full of merged blocks, it only merges, which reads each block about twice more.
     """
     base_bytes = job.rows * costs.block_row_bytes / job.shards
 
     def keeps_up(events_per_s: float) -> bool:
         bytes_per_s = events_per_s * costs.rows_per_example * costs.block_row_bytes / job.shards
-        period_s = min(settings.blocks, settings.share * base_bytes / bytes_per_s)
+        merging_s = settings.blocks / 2 * (settings.memory_bytes / 8 // bytes_per_s)
+        period_s = min(max(settings.blocks, merging_s), settings.share * base_bytes / bytes_per_s)
         blocks_bytes = bytes_per_s * period_s
         passes = math.ceil(min(blocks_bytes, base_bytes) / settings.memory_bytes)
+        passes += 2 * (period_s > settings.blocks)
         return (base_bytes + passes * blocks_bytes) * costs.compact_byte_s <= period_s
 
     rate = 1e3
