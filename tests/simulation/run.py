@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import random
 from collections import Counter
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
 from tests.simulation.cluster import Setup, simulated_cluster
@@ -66,7 +66,7 @@ def run(seed: int) -> Outcome:
 
 def _setup(draw: random.Random) -> Setup:
     is_local = draw.random() < 0.15
-    return Setup(
+    setup = Setup(
         shards=draw.choice([1, 2, 2, 3]),
         standbys=draw.choice([0, 1]),
         workers=draw.choice([1, 1, 2, 2, 3]),
@@ -85,6 +85,9 @@ def _setup(draw: random.Random) -> Setup:
         is_local=is_local,
         active_limits=tuple(draw.choices([1, 2, 4], k=draw.choice([0, 12]))),
     )
+    if setup.compact_after_blocks == 300 and setup.batch_size == 5:  # these runs merge blocks
+        return replace(setup, compact_after_blocks=6, compact_least_bytes=1, compact_share=1_000)
+    return setup
 
 
 class _Run:

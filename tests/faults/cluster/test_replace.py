@@ -193,6 +193,45 @@ def test_no_call_fails_and_each_event_is_learned_once(tmp_path, serve, ports) ->
     print(f"answers told of no newer event for {', '.join(f'{one:.1f}' for one in still_s)} s")
 
 
+def test_a_full_closed_loop_in_parts_scales_and_reshards(tmp_path, serve, ports) -> None:
+    job = write_job(
+        tmp_path,
+        source={"format": "log", "path": "events/examples"},
+        events={"path": "events", "listen": ports["events"]},
+        join={"labels": {"click": {"window": "200ms"}}, "lateness": "3s"},
+        label={"column": "click"},
+        train={"batch_size": 64, "memory": 32},
+        serve={
+            "listen": ports["grpc"],
+            "http": ports["http"],
+            "impressions": {"item": "item_id"},
+            "parts": 2,
+            **SYNC,
+        },
+        store=STORE,
+        admin={"listen": ports["admin"]},
+        cluster={"replicas": 1, "resources": NEEDS | {"replica": {"num_cpus": 0.5}}},
+    )
+    driver = serve()
+    driver.wait_for(f"serving HTTP at http://{ports['http']}")
+    until(lambda: Web(f"http://{ports['http']}").status("/readyz") == 200)
+    with Finders(ports) as callers, AdminClient(ports["admin"]) as admin:
+        callers.wait_learning()
+        driver.wait_for("no longer grow")
+        for count in (2, 1):
+            admin.scale(workers=count, replicas=count)
+            callers.wait_learning()
+            until(lambda: len(replicas()) == 2 * count, "each part has its replicas")  # noqa: B023
+        admin.reshard(3, dry_run=False)
+        callers.wait_learning()
+    assert callers.failures == []
+    served = len(callers.responded)
+    until(lambda: sum(newest(tmp_path).positions.values()) >= served, "all is learned")
+    assert driver.end(signal.SIGTERM)[0] == 0
+    weights = counts(tmp_path, resolve(load_job(job)), newest(tmp_path))
+    assert [times for fid, times in weights.items() if fid >> 48 == ITEM_SLOT] == [served]
+
+
 @pytest.fixture
 def write(tmp_path, ports):
     """Writes the file of a job that takes no events. sections: in place of its own."""
