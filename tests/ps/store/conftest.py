@@ -44,14 +44,21 @@ def no_reader_thread(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.fixture(scope="session")
-def s3_bucket() -> Iterator[str]:
-    """The URL of an empty bucket; clients find their way by the environment."""
+def s3_environment() -> Iterator[dict[str, str]]:
+    """Run an S3 server, and yield the environment variables of its clients."""
     pytest.importorskip("s3fs", reason="s3fs is not installed")
     pytest.importorskip("moto", reason="moto is not installed")
-    with pytest.MonkeyPatch.context() as patch, s3_server() as environment:
-        for key, value in environment.items():
+    with s3_server() as environment:
+        yield environment
+
+
+@pytest.fixture
+def s3_bucket(s3_environment: dict[str, str]) -> Iterator[str]:
+    """Yield a bucket's URL. The environment is set for each test, because a Ray cluster has another endpoint."""
+    with pytest.MonkeyPatch.context() as patch:
+        for key, value in s3_environment.items():
             patch.setenv(key, value)
-        fsspec.filesystem("s3").mkdir(BUCKET)
+        fsspec.filesystem("s3").makedirs(BUCKET, exist_ok=True)
         yield f"s3://{BUCKET}"
 
 
