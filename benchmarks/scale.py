@@ -171,7 +171,7 @@ class ScaleRun:
 
     def _add_file(self, name: str, ids: I64) -> None:
         columns: dict[str, Any] = dict.fromkeys(_FEATURES, ids)
-        columns["click"] = np.random.default_rng(len(ids)).binomial(1, 0.25, len(ids))
+        columns["click"] = np.random.default_rng(self._records).binomial(1, 0.25, len(ids))
         pq.write_table(pa.table(columns), partial := self._folder / "partial")
         partial.rename(self._folder / name)
         self._records += len(ids)
