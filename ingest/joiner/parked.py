@@ -12,6 +12,7 @@ from itertools import pairwise
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
+import pyarrow as pa
 
 from trilith.ingest.joiner.database import keys_between
 from trilith.ingest.joiner.records import BEFORE_ALL
@@ -32,6 +33,8 @@ _TICK_MASK = (1 << _TICK_BITS) - 1
 _TICKS_PER_WAIT = _SHORTEST_TICK_US = 1 << 16
 # These limits bound temporary memory. A transaction holds every page that it touches.
 _VALUES_AT_ONCE, _ADDRESSES_AT_ONCE = 256, 1 << 20
+# A request's rows are alike. Compressed, several requests share a page, which saves most page faults.
+_CODEC, _LEAST_COMPRESSED_BYTES, _SIZE_BYTES = pa.Codec("lz4_raw"), 512, 4
 
 
 class ParkedRows:
@@ -82,7 +85,7 @@ class ParkedRows:
                 first = (int(self._ticks[count]) & _TICK_MASK) << _HASH_BITS
                 last = first + (1 << _HASH_BITS) - 1
                 for name in keys_between(transaction, first.to_bytes(8), last.to_bytes(8)):
-                    data += transaction.pop(name)
+                    data += _decoded(transaction.pop(name))
                 count += 1
             return count, data
 
@@ -105,7 +108,7 @@ class ParkedRows:
         return addresses[order[starts]], list(zip(_as_bytes(names), values, strict=True))
 
     def _pop(self, names: U64, wanted: U64, transaction: Any) -> np.ndarray:
-        values = [transaction.pop(name) or b"" for name in _as_bytes(names)]
+        values = [_decoded(transaction.pop(name)) for name in _as_bytes(names)]
         rows = np.frombuffer(b"".join(values), ROW)
         is_wanted = wanted.take(np.searchsorted(wanted, rows["low"]), mode="clip") == rows["low"]
         _append(self._grouped(rows.compress(~is_wanted))[1], transaction)
@@ -125,7 +128,21 @@ class ParkedRows:
 
 def _append(values: list[tuple[bytes, bytes]], transaction: Any) -> None:
     for name, value in values:
-        transaction.put(name, transaction.get(name, b"") + value)
+        transaction.put(name, _encoded(_decoded(transaction.get(name)) + value))
+
+
+def _encoded(rows: bytes) -> bytes:
+    """Return a database value: the size of the rows, and then the rows, which are compressed unless few."""
+    is_small = len(rows) < _LEAST_COMPRESSED_BYTES
+    body: bytes = rows if is_small else _CODEC.compress(rows, asbytes=True)
+    return len(rows).to_bytes(_SIZE_BYTES) + body
+
+
+def _decoded(value: bytes | None) -> bytes:
+    if value is None:
+        return b""
+    size, body = int.from_bytes(value[:_SIZE_BYTES]), value[_SIZE_BYTES:]
+    return body if size < _LEAST_COMPRESSED_BYTES else _CODEC.decompress(body, size, asbytes=True)
 
 
 def _merge(run: U64, more: U64) -> None:

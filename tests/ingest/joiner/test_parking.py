@@ -12,7 +12,9 @@ import pytest
 from tests.ingest.joiner.test_reports import candidates, record, report, restarted_step, step
 from tests.more import more
 from trilith.ingest.joiner import entries, parked, store
+from trilith.ingest.joiner.database import Database
 from trilith.ingest.joiner.joiner import Joiner
+from trilith.ingest.joiner.parked import ROW, ParkedRows
 from trilith.ingest.joiner.process import restored
 from trilith.ingest.joiner.records import AFTER_ALL, NewImpressions
 from trilith.ingest.joiner.spec import JoinSpec, LabelSpec
@@ -118,6 +120,18 @@ def test_only_the_slices_with_wanted_rows_are_read(tmp_path, monkeypatch):
         places = [199, 3, 3, *range(100, 110), 9]
         assert opened.payload(0, np.array(places, np.int32))["n"].to_pylist() == places
     assert len(decoded) == 3
+
+
+@pytest.mark.parametrize("count", [1, 8, 9, 200])
+def test_parked_rows_come_back_whole_whether_or_not_they_are_compressed(tmp_path, count):
+    rows = np.zeros(2 * count, ROW)
+    rows["low"] = np.random.default_rng(count).integers(1 << 62, size=len(rows))
+    with closing(Database(tmp_path / "parked", is_temporary=True)) as database:
+        parked = ParkedRows(database, 1_000_000)
+        parked.add(rows[:count])
+        parked.add(rows[count:])
+        [first] = parked.take(np.array([[rows["low"][0], 0]], np.uint64))
+        assert first.tobytes() + parked.take_due(0, 1).tobytes() == rows.tobytes()
 
 
 def test_impressions_with_string_views_are_written_in_any_order():
