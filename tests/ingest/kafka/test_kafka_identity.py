@@ -23,6 +23,11 @@ MESSAGE = b'{"id": 1}'
 OUT_OF_RANGE = 1
 
 
+def read_up_to(chunks: Iterator[EventChunk], end: int) -> None:
+    """Read the first `end` messages, which may arrive in several fetches."""
+    assert next(one.span.end for one in chunks if one.span.end >= end) == end
+
+
 def wait_for_id(read: KafkaTopicSource, chunks: Iterator[EventChunk]) -> None:
     """Read on until the source knows which topic this is."""
     assert read._identity is not None
@@ -39,7 +44,7 @@ def test_a_topic_that_is_deleted_and_made_again_is_another_one(
         produce(cluster.servers, "clicks", [MESSAGE] * 3)
         read = KafkaTopicSource(KafkaTopic(cluster.servers, "clicks"), KafkaView(columns=("id",)))
         chunks = read.read("clicks/0", 0)
-        assert next(chunks).span.end == 3
+        read_up_to(chunks, 3)
         wait_for_id(read, chunks)
         cluster.delete_topic("clicks")
         cluster.make_topic("clicks")
@@ -66,8 +71,7 @@ def test_a_log_that_was_cut_off_is_waited_for_or_stops_a_job(
         view = KafkaView(columns=("id",), skip_lost=skip_lost)
         read = KafkaTopicSource(KafkaTopic(cluster.servers, "clicks"), view)
         chunks = read.read("clicks/0", 0)
-        while next(chunks).span.end < 10:
-            pass
+        read_up_to(chunks, 10)
         wait_for_id(read, chunks)
         # As where a broker leads that lacks the last three.
         ends = [7, 8, 9, 10]
@@ -110,7 +114,7 @@ def test_a_log_that_was_cut_off_and_has_grown_again_is_no_longer_trusted_in_sile
         view = KafkaView(columns=("id",), skip_lost=skip_lost)
         read = KafkaTopicSource(KafkaTopic(cluster.servers, "clicks"), view)
         chunks = read.read("clicks/0", 0)
-        assert next(chunks).span.end == 10
+        read_up_to(chunks, 10)
         assert next(chunks).is_quiet
         read._consumer._record(CutOff(), read._consumer._readings[0])  # type: ignore[arg-type]
         if not skip_lost:
