@@ -147,11 +147,11 @@ def test_batches_with_statistics_grow_with_several_workers():
     source = {"format": "synthetic", "records": 4_000, "partitions": 2}
     train = {"batch_size": 32, "workers": 2}
     plan, sizes = resolve(parse_job(job_text(source=source, statistics="auto", train=train))), []
-    windows = Mock(window=lambda *_: Window(1 << 40))
+    windows = Mock(window=lambda *_: Window(1 << 40), share=0.5)
     plan = replace(plan, train=replace(plan.train, growth=Growth(8, 2)))
     for _, batches in open_stream(plan, SystemClock(), ["synthetic-0"], [{}], {}, windows=windows):
         sizes += [one.batch.size for one in batches]
-    assert sizes[:14] == [32] * 8 + [64] * 4 + [128] * 2
+    assert sizes[:14] == [32] * 4 + [64] * 2 + [128] * 8
 
 
 @pytest.mark.system
