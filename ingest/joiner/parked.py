@@ -33,7 +33,7 @@ _TICK_MASK = (1 << _TICK_BITS) - 1
 _TICKS_PER_WAIT = _SHORTEST_TICK_US = 1 << 16
 # These limits bound temporary memory. A transaction holds every page that it touches.
 _VALUES_AT_ONCE, _ADDRESSES_AT_ONCE = 256, 1 << 20
-# A request's rows are alike. Compressed, several requests share a page, which saves most page faults.
+# A request's rows are alike, so compression lets several requests share a page on disk.
 _CODEC, _LEAST_COMPRESSED_BYTES, _SIZE_BYTES = pa.Codec("lz4_raw"), 512, 4
 
 

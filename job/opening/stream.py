@@ -155,7 +155,7 @@ def _records_in_pass(at: Positions, number: int) -> int:
 def _batch_sizes(
     plan: Plan, states: Sequence[Positions], number: int, windows: Windows | None
 ) -> Callable[[int], int]:
-    """Return a worker's batch size by position. It follows the model's age, to which all workers add."""
+    """Return a worker's batch size by position. The size grows with the records of all workers."""
     size_at = batch_sizes(plan.train, len(states))
     if windows is None:
         return size_at

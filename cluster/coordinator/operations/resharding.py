@@ -89,7 +89,7 @@ def _reshard(coordinator: Coordinator, shards: int, requested: WaitReporter) -> 
     with store.compaction_abandoned():
         await_maintenance(job, store, requested)
     with (
-        store.compaction_abandoned(),
+        store.compaction_abandoned(),  # another compaction may have started since
         store.maintenance_held(),
         paused_workers(job, "resharding", PAUSE_WORKERS_S, requested),  # 2
         coordinator.leadership.suspended(_REPLACED_S, requested),
