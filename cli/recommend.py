@@ -18,6 +18,7 @@ if TYPE_CHECKING:
     from trilith.serving.recommend.messages import Where
 
 _FILTER = re.compile(r"\s*([^=!<>]+?)\s*(!=|<=|>=|=)\s*(.+)")
+_CAP = re.compile(r"\s*([^=]+?)\s*=\s*([1-9][0-9]{0,8})\s*")
 
 
 def _repeated(*flags: str, metavar: str, what: str) -> Any:
@@ -54,6 +55,14 @@ def recommend(
         list[str] | None,
         _repeated("--exclude", metavar="ITEM", what="Exclude this item from the results"),
     ] = None,
+    max_per: Annotated[
+        list[str] | None,
+        _repeated("--max-per", metavar="K=N", what="At most N items per value of the attribute K"),
+    ] = None,
+    page: Annotated[
+        str,
+        typer.Option(metavar="TOKEN", help="Continue after the response with this next_page."),
+    ] = "",
     include_had: Annotated[
         bool,
         typer.Option("--include-had", help="Include items that are already in the user's history."),
@@ -77,6 +86,7 @@ def recommend(
       trilith recommend -t 127.0.0.1:8500 -x user_id=42
       trilith recommend -t 127.0.0.1:8500 -x user_id=42 -k 3 -w "brand=acme|zeta" -w "price<=20"
       trilith recommend -t a:8500 -t b:8500 -x user_id=42 --exclude lamp --json
+      trilith recommend -t 127.0.0.1:8500 -x user_id=42 --max-per author=2
       trilith recommend -t 127.0.0.1:8500 --session lamp --session chair
       trilith recommend -t 127.0.0.1:8500 -x user_id=42 --guest anon-17
       trilith recommend -t 127.0.0.1:8500 --similar-to lamp
@@ -86,7 +96,7 @@ def recommend(
     from trilith.serving.client import PredictClient
     from trilith.serving.exploration.policies import Explore
 
-    filters = _filters(where or [])
+    filters, caps = _filters(where or []), _caps(max_per or [])
     if similar_to and (session or guest):
         raise typer.BadParameter(
             "--similar-to does not depend on a user; remove --session and --guest"
@@ -100,7 +110,13 @@ def recommend(
         shared = merged(context or [], {one.name: one for one in client.get_model().features})
         if similar_to:
             response = client.similar(
-                similar_to, top, context=shared, where=filters, exclude=exclude
+                similar_to,
+                top,
+                context=shared,
+                where=filters,
+                exclude=exclude,
+                max_per=caps,
+                page=page,
             )
         else:
             response = client.recommend(
@@ -110,6 +126,8 @@ def recommend(
                 guest=guest,
                 where=filters,
                 exclude=exclude,
+                max_per=caps,
+                page=page,
                 include_had=include_had,
                 explore=Explore() if explore else None,
             )
@@ -119,6 +137,7 @@ def recommend(
             "items": response.items,
             "reasons": response.reasons,
             "among": response.among,
+            "next_page": response.next_page,
             **respond_json([], response),
         }
         del found["candidates"]
@@ -133,6 +152,20 @@ def recommend(
         f"of {formatting.count(response.among, 'item')}; {freshness(response.version, response.staleness_s)}",
         style="dim",
     )
+
+
+def _caps(given: Sequence[str]) -> dict[str, int]:
+    found = {}
+    for text in given:
+        parts = _CAP.fullmatch(text)
+        if parts is None:
+            raise typer.BadParameter(
+                f"invalid cap {text!r}; write it like author=2, with 1 or more"
+            )
+        if parts[1] in found:
+            raise typer.BadParameter(f"{parts[1]} is capped twice; pass one --max-per for it")
+        found[parts[1]] = int(parts[2])
+    return found
 
 
 def _filters(given: Sequence[str]) -> Where:

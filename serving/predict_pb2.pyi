@@ -181,6 +181,22 @@ class RecommendRequest(google.protobuf.message.Message):
         def HasField(self, field_name: typing.Literal["value", b"value"]) -> builtins.bool: ...
         def ClearField(self, field_name: typing.Literal["key", b"key", "value", b"value"]) -> None: ...
 
+    @typing.final
+    class MaxPerEntry(google.protobuf.message.Message):
+        DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: builtins.int
+        VALUE_FIELD_NUMBER: builtins.int
+        key: builtins.str
+        value: builtins.int
+        def __init__(
+            self,
+            *,
+            key: builtins.str = ...,
+            value: builtins.int = ...,
+        ) -> None: ...
+        def ClearField(self, field_name: typing.Literal["key", b"key", "value", b"value"]) -> None: ...
+
     MODEL_FIELD_NUMBER: builtins.int
     REQUEST_ID_FIELD_NUMBER: builtins.int
     EVENT_TS_US_FIELD_NUMBER: builtins.int
@@ -195,6 +211,8 @@ class RecommendRequest(google.protobuf.message.Message):
     GUEST_FIELD_NUMBER: builtins.int
     EXPLORE_FIELD_NUMBER: builtins.int
     WILL_REPORT_FIELD_NUMBER: builtins.int
+    MAX_PER_FIELD_NUMBER: builtins.int
+    PAGE_FIELD_NUMBER: builtins.int
     model: builtins.str
     """These five fields mean the same as in PredictRequest."""
     request_id: builtins.str
@@ -208,6 +226,8 @@ class RecommendRequest(google.protobuf.message.Message):
     """The ID under which the user's events were logged before login. Its stored history is merged with the user's."""
     will_report: builtins.bool
     """As in PredictRequest. The report can list any of the returned items."""
+    page: builtins.str
+    """The next_page of the previous response. The items of all earlier pages are then left out. It works on any replica."""
     @property
     def context(self) -> google.protobuf.internal.containers.MessageMap[builtins.str, Global___Value]: ...
     @property
@@ -232,6 +252,10 @@ class RecommendRequest(google.protobuf.message.Message):
         A bandit model explores by default. The model kind recommender and similar_to do not support it.
         """
 
+    @property
+    def max_per(self) -> google.protobuf.internal.containers.ScalarMap[builtins.str, builtins.int]:
+        """The most items to return per value of an item attribute, such as {"author": 2}. Each cap is at least 1."""
+
     def __init__(
         self,
         *,
@@ -249,9 +273,11 @@ class RecommendRequest(google.protobuf.message.Message):
         guest: builtins.str = ...,
         explore: Global___Explore | None = ...,
         will_report: builtins.bool = ...,
+        max_per: collections.abc.Mapping[builtins.str, builtins.int] | None = ...,
+        page: builtins.str = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["_event_ts_us", b"_event_ts_us", "event_ts_us", b"event_ts_us", "explore", b"explore"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["_event_ts_us", b"_event_ts_us", "context", b"context", "event_ts_us", b"event_ts_us", "exclude", b"exclude", "explore", b"explore", "guest", b"guest", "ignore_unknown_features", b"ignore_unknown_features", "include_had", b"include_had", "k", b"k", "model", b"model", "request_id", b"request_id", "session", b"session", "similar_to", b"similar_to", "where", b"where", "will_report", b"will_report"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["_event_ts_us", b"_event_ts_us", "context", b"context", "event_ts_us", b"event_ts_us", "exclude", b"exclude", "explore", b"explore", "guest", b"guest", "ignore_unknown_features", b"ignore_unknown_features", "include_had", b"include_had", "k", b"k", "max_per", b"max_per", "model", b"model", "page", b"page", "request_id", b"request_id", "session", b"session", "similar_to", b"similar_to", "where", b"where", "will_report", b"will_report"]) -> None: ...
     def WhichOneof(self, oneof_group: typing.Literal["_event_ts_us", b"_event_ts_us"]) -> typing.Literal["event_ts_us"] | None: ...
 
 Global___RecommendRequest: typing_extensions.TypeAlias = RecommendRequest
@@ -301,8 +327,11 @@ class RecommendResponse(google.protobuf.message.Message):
     PREDICTION_FIELD_NUMBER: builtins.int
     AMONG_FIELD_NUMBER: builtins.int
     REASONS_FIELD_NUMBER: builtins.int
+    NEXT_PAGE_FIELD_NUMBER: builtins.int
     among: builtins.int
     """The number of items in the server's catalog."""
+    next_page: builtins.str
+    """An opaque token. Send it as `page` to get the items that follow these."""
     @property
     def items(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:
         """The item IDs, best first. There are fewer than k if too few items pass the filters."""
@@ -322,9 +351,10 @@ class RecommendResponse(google.protobuf.message.Message):
         prediction: Global___PredictResponse | None = ...,
         among: builtins.int = ...,
         reasons: collections.abc.Iterable[builtins.str] | None = ...,
+        next_page: builtins.str = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["prediction", b"prediction"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["among", b"among", "items", b"items", "prediction", b"prediction", "reasons", b"reasons"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["among", b"among", "items", b"items", "next_page", b"next_page", "prediction", b"prediction", "reasons", b"reasons"]) -> None: ...
 
 Global___RecommendResponse: typing_extensions.TypeAlias = RecommendResponse
 

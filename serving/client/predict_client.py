@@ -129,6 +129,8 @@ class PredictClient(ServiceClient):
         guest: FeatureValue = None,
         where: Where | None = None,
         exclude: FeatureValue = None,
+        max_per: Mapping[str, int] | None = None,
+        page: str = "",
         include_had: bool = False,
         explore: Explore | None = None,
         model: str = "",
@@ -145,10 +147,20 @@ class PredictClient(ServiceClient):
         guest: The ID under which the user's events were logged before login. Its history is merged in.
         where: Filters by attribute: a value, a list of values, Not(values) or Between(at_least, at_most).
         exclude: Items to omit. include_had: Also return items from the user's history.
+        max_per: The most items per value of an item attribute, such as {"author": 2}.
+        page: The `next_page` of the previous response. The items of all earlier pages are left out.
         explore: The policy that chooses the k items from the shortlist. `slate` then has their propensities.
         """
         request = recommend_request(
-            context, k, where, exclude, session=session, guest=guest, explore=explore
+            context,
+            k,
+            where,
+            exclude,
+            session=session,
+            guest=guest,
+            explore=explore,
+            max_per=max_per,
+            page=page,
         )
         request.include_had, request.ignore_unknown_features = include_had, ignore_unknown_features
         request.will_report = will_report
@@ -163,6 +175,8 @@ class PredictClient(ServiceClient):
         context: Mapping[str, FeatureValue] | None = None,
         where: Where | None = None,
         exclude: FeatureValue = None,
+        max_per: Mapping[str, int] | None = None,
+        page: str = "",
         model: str = "",
         event_ts_us: int | None = None,
         request_id: str = "",
@@ -173,7 +187,7 @@ class PredictClient(ServiceClient):
 
         context: The features to log with the impressions. They do not change the items or their order.
         """
-        request = recommend_request(context, k, where, exclude)
+        request = recommend_request(context, k, where, exclude, max_per=max_per, page=page)
         request.similar_to.extend(similar_texts(items))
         request.will_report = will_report
         response = self._ask("Recommend", request, model, event_ts_us, request_id, timeout_s)

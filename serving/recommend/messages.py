@@ -49,11 +49,13 @@ class Recommendation(Prediction):
     """The top items as ID strings, best first, with their predictions. `among` is the catalog size.
 
     `reasons` has a text for each item, such as "after lamp" or "popular". Older servers send none.
+    `next_page` is the token to pass as `page` for the items that follow.
     """
 
     items: tuple[str, ...] = ()
     among: int = 0
     reasons: tuple[str, ...] = ()
+    next_page: str = ""
 
 
 class TopItems(NamedTuple):
@@ -64,6 +66,7 @@ class TopItems(NamedTuple):
     prediction: Prediction
     among: int
     reasons: list[str]
+    next_page: str = ""
 
 
 def recommend_request(
@@ -75,11 +78,14 @@ def recommend_request(
     session: FeatureValue = None,
     guest: FeatureValue = None,
     explore: Explore | None = None,
+    max_per: Mapping[str, int] | None = None,
+    page: str = "",
 ) -> pb.RecommendRequest:
     """Build a Recommend request. Raises BadRequestError for values that cannot be sent."""
-    if not hasattr(k, "__index__") or not 1 <= k < 1 << 32:
-        raise BadRequestError(f"k is {k!r}; it must be an integer of at least 1 and fit in 32 bits")
-    for name, given in (("context", context), ("where", where)):
+    _check_count("k", k)
+    if not isinstance(page, str) or not page.isascii():
+        raise BadRequestError(f"page is {page!r:.40}; send the next_page of the previous response")
+    for name, given in (("context", context), ("where", where), ("max_per", max_per)):
         if given is not None and not hasattr(given, "items"):
             raise BadRequestError(
                 f"{name} must be a mapping from feature names to values; found {type(given).__name__}"
@@ -94,7 +100,13 @@ def recommend_request(
         session=filter(None, texts_of("session", session)),
         guest="".join(guests),
         explore=None if explore is None else explore_message(explore),
+        page=page,
     )
+    for name, most in () if max_per is None else max_per.items():
+        if not isinstance(name, str):
+            raise BadRequestError(f"max_per has the key {name!r}; use the name of an attribute")
+        _check_count(f"max_per[{name!r}]", most)
+        request.max_per[texts_of("max_per", name)[0]] = int(most)
     for name, wanted in () if where is None else where.items():
         if isinstance(wanted, Between):
             set_bounds(request.where.add(feature=name), wanted.at_least, wanted.at_most)
@@ -103,6 +115,13 @@ def recommend_request(
         elif unwanted := texts_of(name, wanted.values):
             request.where.add(feature=name, none_of=unwanted)
     return request
+
+
+def _check_count(name: str, count: Any) -> None:
+    if not hasattr(count, "__index__") or not 1 <= count < 1 << 32:
+        raise BadRequestError(
+            f"{name} is {count!r}; it must be an integer of at least 1 and fit in 32 bits"
+        )
 
 
 def similar_texts(items: FeatureValue) -> list[str]:
@@ -155,11 +174,19 @@ def texts_of(name: str, values: Any) -> list[str]:
 
 def recommendation_of(response: pb.RecommendResponse) -> Recommendation:
     found = prediction_of(response.prediction)
-    return recommendation_from(found, response.items, response.among, response.reasons)
+    return recommendation_from(
+        found, response.items, response.among, response.reasons, response.next_page
+    )
 
 
 def recommendation_from(
-    prediction: Prediction, items: Iterable[str], among: int, reasons: Iterable[str]
+    prediction: Prediction,
+    items: Iterable[str],
+    among: int,
+    reasons: Iterable[str],
+    next_page: str = "",
 ) -> Recommendation:
     own = {name: getattr(prediction, name) for name in Prediction.__dataclass_fields__}
-    return Recommendation(**own, items=tuple(items), among=among, reasons=tuple(reasons))
+    return Recommendation(
+        **own, items=tuple(items), among=among, reasons=tuple(reasons), next_page=next_page
+    )

@@ -270,7 +270,11 @@ class ModelHandlers:
             self._answers.inc()
         prediction = pb.PredictResponse.FromString(self._write(best.prediction, request_id))
         return pb.RecommendResponse(
-            items=best.items, prediction=prediction, among=best.among, reasons=best.reasons
+            items=best.items,
+            prediction=prediction,
+            among=best.among,
+            reasons=best.reasons,
+            next_page=best.next_page,
         )
 
     def _explain(self, request: pb.PredictRequest, caller: Caller) -> pb.ExplainResponse:

@@ -52,6 +52,7 @@ def predict_over_http(
             items=response.items[:],
             among=response.among,
             reasons=response.reasons[:],
+            next_page=response.next_page,
         )
 
     def describe(call: HttpCall) -> plain.ModelResponse:
@@ -120,13 +121,15 @@ def _recommend_message(
 ) -> pb.RecommendRequest:
     """Convert a JSON recommend request to protobuf. Raises BadRequestError."""
     context, where = as_mapping(requested.context), as_mapping(requested.where)
-    check_columns(len(context) + len(where))
+    max_per = as_mapping(requested.max_per)
+    check_columns(len(context) + len(where) + len(max_per))
     given = context, requested.k, None, requested.exclude
+    build = partial(recommend_request, *given, max_per=max_per, page=requested.page)
     if isinstance(requested, plain.SimilarRequest):
-        request = recommend_request(*given)
+        request = build()
         request.similar_to.extend(similar_texts(requested.similar_to))
     else:
-        request = recommend_request(*given, session=requested.session, guest=requested.guest)
+        request = build(session=requested.session, guest=requested.guest)
         request.include_had = requested.include_had
     for name, wanted in where.items():
         one = wanted if isinstance(wanted, plain.Filter) else plain.Filter(any_of=wanted)

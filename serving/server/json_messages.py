@@ -110,6 +110,13 @@ class _TopRequest(_Request, kw_only=True):
     k: Count = 10
     where: dict[str, str | Int64 | Double | bool | list[Value] | Filter] | Nothing = {}
     exclude: Annotated[list[Value], Meta(description="IDs of items to exclude.")] = []
+    max_per: Annotated[
+        dict[str, Int64] | Nothing,
+        Meta(description='The most items per value of an item attribute, such as {"author": 2}.'),
+    ] = {}
+    page: Annotated[
+        str, Meta(description="The previous response's `next_page`. Earlier pages are left out.")
+    ] = ""
 
 
 class RecommendRequest(_TopRequest, kw_only=True):
@@ -190,6 +197,7 @@ class RecommendResponse(PredictResponse, kw_only=True):
     reasons: Annotated[
         list[str], Meta(description='The reason for each item, such as "after X" or "popular".')
     ]
+    next_page: Annotated[str, Meta(description="Token to send as `page` for the next items.")] = ""
 
 
 class Feature(Struct):

@@ -244,6 +244,8 @@ class Model:
         guest: FeatureValue = None,
         where: Where | None = None,
         exclude: FeatureValue = None,
+        max_per: Mapping[str, int] | None = None,
+        page: str = "",
         include_had: bool = False,
         explore: Explore | None = None,
         request_id: str | int | None = None,
@@ -273,7 +275,15 @@ class Model:
         else:
             context = {} if user is None else {recommender.user_column(): plain_value(user)}
         request = recommend_request(
-            context, k, where, exclude, session=session, guest=guest, explore=explore
+            context,
+            k,
+            where,
+            exclude,
+            session=session,
+            guest=guest,
+            explore=explore,
+            max_per=max_per,
+            page=page,
         )
         request.request_id = "" if request_id is None else str(request_id)
         request.include_had = include_had
@@ -289,11 +299,18 @@ class Model:
         context: Mapping[str, Any] | None = None,
         where: Where | None = None,
         exclude: FeatureValue = None,
+        max_per: Mapping[str, int] | None = None,
+        page: str = "",
     ) -> Recommendation:
         """Return the k items most similar to one item or several. See recommend() and PredictClient.similar."""
         recommender = self._recommender("similar")
         request = recommend_request(
-            None if context is None else _record(context), k, where, exclude
+            None if context is None else _record(context),
+            k,
+            where,
+            exclude,
+            max_per=max_per,
+            page=page,
         )
         request.similar_to.extend(similar_texts(items))
         with one_blas_thread():

@@ -83,7 +83,7 @@ class InlineRecommender:
         if not isinstance(recommender, Recommender):
             # Count the items on the shards, as there is no replica. One row holds totals and is not an item.
             among = max(sum(len(shard.table(ITEMS)) for shard in engine.shards) - 1, 0)
-        return recommendation_from(prediction, best.items, among, best.reasons)
+        return recommendation_from(prediction, best.items, among, best.reasons, best.next_page)
 
     def _load(self, keeper: CatalogKeeper) -> None:
         """Bring the catalog up to date if the model has read records since the last time."""
