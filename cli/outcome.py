@@ -11,7 +11,7 @@ from rich.text import Text
 from trilith.base import formatting
 from trilith.cli.output_files import write_output
 from trilith.cli.terminal.console import console
-from trilith.cluster.loop_figures import loop_figures
+from trilith.cluster.loop_figures import loop_figures, source_rows
 from trilith.cluster.verdict import (
     HEADINGS,
     label_row,
@@ -65,6 +65,8 @@ def outcome_table(found: dict[str, Any]) -> Table:
     table.add_column(justify="right")
     for name, value, note in loop_figures(found):
         table.add_row(name, f"{value} {note}")
+    for name, impressions, clicks, _ in source_rows(found):
+        table.add_row(f"clicks from {name}", f"{clicks} of {impressions} impressions")
     table.add_row("examples", f"{found['examples']:,}")
     if found["examples_before"]:
         table.add_row("  from earlier runs", f"{found['examples_before']:,}")

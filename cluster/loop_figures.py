@@ -9,6 +9,8 @@ from trilith.base import formatting
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
+SOURCE_HEADINGS = ("source", "impressions", "clicks", "click rate")
+
 
 def loop_figures(metrics: Mapping[str, float | None]) -> list[tuple[str, str, str]]:
     """Format a closed loop's metrics as (name, value, note). Other jobs have none."""
@@ -30,4 +32,33 @@ def loop_figures(metrics: Mapping[str, float | None]) -> list[tuple[str, str, st
         found.append(("lift over random", f"{lift:+.0%}", note))
     elif "loop_lift" in metrics:
         found.append(("lift over random", formatting.UNKNOWN, "needs more random traffic"))
+    if (coverage := metrics.get("loop_coverage")) is not None:
+        note = f"of {metrics['loop_catalog_items']:,.0f} items shown"
+        found.append(("catalog coverage", f"{coverage:.1%}", note))
+    if (wait_s := metrics.get("loop_new_item_wait_p50_s")) is not None:
+        note = f"median; p90 {formatting.seconds(metrics['loop_new_item_wait_p90_s'])}"
+        found.append(("new item wait", formatting.seconds(wait_s), note))
     return found
+
+
+def source_counts(metrics: Mapping[str, float | None]) -> list[tuple[str, float, float]]:
+    """Return the name, impressions and clicks of each candidate source, the most shown first."""
+    found = [
+        (name, impressions or 0.0, metrics[f"loop_clicks_from_{name}"] or 0.0)
+        for key, impressions in metrics.items()
+        if (name := key.removeprefix("loop_impressions_from_")) != key
+    ]
+    return sorted(found, key=lambda one: (-one[1], one[0]))
+
+
+def source_rows(metrics: Mapping[str, float | None]) -> list[tuple[str, str, str, str]]:
+    """Format the candidate sources as rows under SOURCE_HEADINGS."""
+    return [
+        (
+            name.replace("_", " "),
+            f"{shown:,.0f}",
+            f"{clicks:,.0f}",
+            formatting.metric(clicks / shown if shown else None),
+        )
+        for name, shown, clicks in source_counts(metrics)
+    ]

@@ -132,7 +132,8 @@ def resolve(
     examples = model.examples
     slate = None if settings.explode else train.metrics.impression_column
     shown = shown_feature(job, examples.features, slate, look)
-    metrics = replace(train.metrics, shown=shown, loop=None if source else loop_of(job))
+    loop = None if source else loop_of(job, examples.features.recommended)
+    metrics = replace(train.metrics, shown=shown, loop=loop)
     train = replace(model.mode.applied_to(train), metrics=metrics)
     kept = store_section(job, errors, store)
     serve = serve_section(job, errors, None if spread is None else cluster.replicas)

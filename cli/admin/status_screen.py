@@ -21,6 +21,7 @@ from trilith.cli.admin import screen
 from trilith.cli.reporter import loop_lines
 from trilith.cli.terminal.console import console
 from trilith.cluster.admin.errors import AdminTimeoutError, AdminUnreachableError
+from trilith.cluster.loop_figures import SOURCE_HEADINGS, source_rows
 from trilith.cluster.worker_skew import WorkerSkew
 
 if TYPE_CHECKING:
@@ -72,6 +73,10 @@ def status_panel(status: JobStatus) -> RenderableType:
         parts.append(
             Text.assemble(("active workers ", "dim"), (f"{status.active_workers}", "bold"), reason)
         )
+    if sources := source_rows(status.metrics):
+        parts.append(table := screen.table_of(*SOURCE_HEADINGS, text=("source",)))
+        for row in sources:
+            table.add_row(*row)
     if status.shards:
         parts.append(_shards_table(status.shards))
     if status.replicas:

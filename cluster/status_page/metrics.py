@@ -11,6 +11,7 @@ from prometheus_client.core import (
 )
 
 from trilith.cluster.coordinator.reports import CATCHING_UP, LEVELS, TrainerState
+from trilith.cluster.loop_figures import source_counts
 from trilith.cluster.status_page.health import problems_of
 from trilith.cluster.worker_skew import WorkerSkew
 from trilith.serving.server.request_counts import LATENCY_BUCKETS_S
@@ -154,6 +155,21 @@ def _loop(metrics: Mapping[str, float | None]) -> Iterator[Metric]:
     ):
         total, recent = metrics.get(f"loop_{name}"), metrics.get(f"loop_recent_{name}")
         yield _gauge(f"loop_{name}", text, [(("all",), total), (("recent",), recent)], ("over",))
+    for name, text in (
+        ("catalog_items", "Items in the catalog at the latest impression."),
+        ("coverage", "Share of the catalog that has been shown."),
+    ):
+        yield _gauge(f"loop_{name}", text, _one(metrics.get(f"loop_{name}")))
+    yield _gauge(
+        "loop_new_item_wait_seconds",
+        "Time from entering the catalog to the first impression, for the latest new items.",
+        [((p / 100,), metrics.get(f"loop_new_item_wait_p{p}_s")) for p in (50, 90)],
+        ("quantile",),
+    )
+    for at, name in enumerate(("impressions", "clicks")):
+        samples = [((source,), counts[at]) for source, *counts in source_counts(metrics)]
+        text = f"The closed loop's {name}, by the candidate source of the item."
+        yield _counter(f"loop_source_{name}", text, samples, ("source",))
 
 
 def _training(job: JobSnapshot) -> Iterator[Metric]:

@@ -38,8 +38,11 @@ def served_scores(job: LoadedJob, metrics: MetricsSpec, *, follow: bool) -> Serv
     return ServedScores(SCORE, MODEL, job.name, of_numbers, tuple(held))
 
 
-def loop_of(job: LoadedJob) -> LoopSpec | None:
-    """Return how to measure a closed loop's clicks, or None if the job does not read its joiner's examples."""
+def loop_of(job: LoadedJob, recommended: str | None) -> LoopSpec | None:
+    """Return how to measure a closed loop's clicks, or None if the job does not read its joiner's examples.
+
+    recommended: The name of the feature whose IDs servers recommend, if any.
+    """
     settings, join, logged = job.settings, job.settings.join, job.settings.serve.impressions
     if join is None or not reads_examples(job, join) or draws_negatives(job):
         return None
@@ -53,4 +56,5 @@ def loop_of(job: LoadedJob) -> LoopSpec | None:
         pending_s = max(one.window for one in join.labels.values()) - first_s
     names_items = logged is None or logged.item is not None
     logs_all = logged is not None and logged.top is None
-    return LoopSpec(name, pending_s, adds_late, names_items, logs_all)
+    ttls = (getattr(one, "ttl", None) for one in settings.features if one.name == recommended)
+    return LoopSpec(name, pending_s, adds_late, names_items, logs_all, next(ttls, None))

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 
 from trilith.base import formatting
 from trilith.base.units import format_duration
-from trilith.cluster.loop_figures import loop_figures
+from trilith.cluster.loop_figures import SOURCE_HEADINGS, loop_figures, source_rows
 from trilith.cluster.verdict import (
     CAPTION,
     HEADINGS,
@@ -54,7 +54,12 @@ def run_page(
         verdict=run.verdict,
         tiles=run_tiles(run) if tiles is None else tiles,
         plots=run_plots(run) if plots is None else plots,
-        tables=(*_label_table(run), *_group_tables(run), *_quarantine_table(run)),
+        tables=(
+            *_source_table(run),
+            *_label_table(run),
+            *_group_tables(run),
+            *_quarantine_table(run),
+        ),
         metrics=tuple(
             (name, shown(name, value))
             for name, value in found.items()
@@ -281,6 +286,12 @@ def _group_row(metrics: MetricSummary) -> tuple[str, ...]:
         formatting.metric(metrics.auc),
         formatting.metric(metrics.calibration, 3),
     )
+
+
+def _source_table(run: Run) -> list[DataTable]:
+    rows = tuple(source_rows(run.final.loop))
+    caption = "Each shown item is credited to one candidate source."
+    return [DataTable("Clicks by source", caption, SOURCE_HEADINGS, rows)] if rows else []
 
 
 def _quarantine_table(run: Run) -> list[DataTable]:

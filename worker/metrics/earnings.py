@@ -14,10 +14,11 @@ from trilith.ingest.joiner.spec import CORRECTS, ITEM, REQUEST, TIME
 from trilith.ingest.stream.events import only_counted
 from trilith.model.arrow import dictionary
 from trilith.model.fids import column_fids
-from trilith.model.numbers import numbers_of
+from trilith.model.recommender.logged import CATALOG, SOURCE, WAIT
 from trilith.model.values import identifiers
 from trilith.worker.metrics import traffic
 from trilith.worker.metrics.distinct import DistinctCount
+from trilith.worker.metrics.reach import Reach, numbers_in
 from trilith.worker.metrics.traffic import GROUPS, SHAPE, Traffic, combined
 
 if TYPE_CHECKING:
@@ -40,19 +41,20 @@ _REMEMBERED, _SAVED = 4_096, 32
 
 def columns_of(spec: LoopSpec | None) -> tuple[str, ...]:
     """Return the columns that Earnings reads if the records have them. Streams add `tally` themselves."""
-    return () if spec is None else (spec.label, REQUEST, ITEM, TIME, CORRECTS, *_LOGGED)
+    logged = (*_LOGGED, SOURCE, WAIT, CATALOG)
+    return () if spec is None else (spec.label, REQUEST, ITEM, TIME, CORRECTS, *logged)
 
 
 class Earnings:
     """A closed loop's traffic by period of impression time. Not thread-safe.
 
     The newest periods last a second, and older ones are merged, so about a hundred periods cover years.
-    `catalog` counts the items that were logged at any position.
+    `catalog` counts the items that were logged at any position. `reach` has the counts that only a feed has.
     """
 
     def __init__(self, spec: LoopSpec) -> None:
         self.spec = spec
-        self.catalog = DistinctCount()
+        self.catalog, self.reach = DistinctCount(), Reach()
         self._periods: dict[int, Traffic] = {}  # by first second, ascending
         self._seen = self._saved = np.zeros(0, np.uint64)
 
@@ -74,10 +76,11 @@ class Earnings:
 
     def _counted(self, records: pa.RecordBatch, keys: U64, period: I64) -> list[Traffic]:
         """Return the traffic of each period. `keys` and `period` give each record's request and period."""
-        position, propensity, greedy, randomly = (_numbers(records, name) for name in _LOGGED)
-        is_impression = _numbers(records, CORRECTS) != 1
-        clicks = _numbers(records, self.spec.label)
+        position, propensity, greedy, randomly = (numbers_in(records, name) for name in _LOGGED)
+        is_impression = numbers_in(records, CORRECTS) != 1
+        clicks = numbers_in(records, self.spec.label)
         clicks = np.where(np.isfinite(clicks) & (is_impression | self.spec.adds_late), clicks, 0)
+        self.reach.update(records, is_impression, clicks, self.spec)
         is_first = self._firsts(keys, position, is_impression)
         is_ranked = is_first & (randomly != 1)
         arm = np.where((randomly == 0) | (randomly == 1), randomly, traffic.UNASSIGNED).astype(int)
@@ -182,18 +185,21 @@ class Earnings:
             if total.ranked < total.requests:
                 names = (f"{prefix}_lift{end}" for end in ("", "_low", "_high"))
                 found.update(zip(names, clicked.lift or (None,) * 3, strict=True))
+        found |= self.reach.metrics()
         return {**found, "loop_requests": total.requests, "loop_clicks": total.clicks}
 
     def merge(self, other: Earnings) -> None:
         self._add(other._periods.items())
         self.catalog = self.catalog.union(other.catalog)
+        self.reach.merge(other.reach)
         self._seen = self._saved = np.append(self._saved, other._saved)[-_REMEMBERED:]
 
     def to_dict(self) -> dict[str, Any]:
         """Return the entries that the state of ProgressiveMetrics has for a closed loop."""
         periods = {str(at): [part.tobytes() for part in one] for at, one in self._periods.items()}
         own = {"label": self.spec.label, "catalog": self.catalog.to_bytes(), "periods": periods}
-        return {"earnings": own, "latest_requests": self._saved.tobytes()}
+        reach = {"reach": self.reach.to_dict()} if self.reach else {}
+        return {"earnings": {**own, **reach}, "latest_requests": self._saved.tobytes()}
 
     def begin_after(self, state: Mapping[str, Any]) -> None:
         """Remember the latest requests of a saved state, so that they are not counted again."""
@@ -209,9 +215,5 @@ class Earnings:
                 np.frombuffer(sums).reshape(SHAPE), ids, np.frombuffer(firsts).reshape(ids.shape)
             )
         self._periods = dict(sorted(self._periods.items()))
-
-
-def _numbers(records: pa.RecordBatch, name: str) -> F64:
-    if name not in records.schema.names:
-        return np.full(records.num_rows, np.nan)
-    return numbers_of(records[name]).values
+        if "reach" in state["earnings"]:
+            self.reach.load(state["earnings"]["reach"])

@@ -16,6 +16,7 @@ class LoopSpec(NamedTuple):
     adds_late: Whether follow-up examples count. They do not if they may replace an earlier value.
     names_items: Whether impressions identify items, and not just their index in the request.
     logs_all: Whether the server logs all candidates of a request that asks for no slate.
+    item_ttl_s: How long a recommended item stays in the catalog without an event, or None for ever.
     """
 
     label: str
@@ -23,6 +24,7 @@ class LoopSpec(NamedTuple):
     adds_late: bool = True
     names_items: bool = True
     logs_all: bool = False
+    item_ttl_s: float | None = None
 
 
 @section
@@ -132,6 +134,9 @@ class MetricsSpec:
         ):
             if found[name] == default:
                 del found[name]
+        if self.loop is not None:
+            # Older releases reject item_ttl_s. Merging needs no setting, because Reach saves the TTL.
+            found["loop"] = self.loop[:5]
         return {**found, "group_by": [*self.group_by]}
 
     @classmethod

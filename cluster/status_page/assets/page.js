@@ -274,9 +274,26 @@
     $("incidents").replaceChildren(...(found.length ? found : [make("li", "none", "No recent events.")]));
   };
 
+  const term = (name, value, note) => [make("dt", "", name), make("dd", "", value, note ? make("small", "", ` ${note}`) : null)];
+
+  const showFeed = ({metrics}) => {
+    $("feed").hidden = !metrics.loop_catalog_items;
+    if ($("feed").hidden) return;
+    $("reach").replaceChildren(
+      ...term("Catalog", plural(metrics.loop_catalog_items, "item")),
+      ...term("Catalog coverage", shown(metrics.loop_coverage, "percent"), "shown"),
+      ...term("New item wait, median", shown(metrics.loop_new_item_wait_p50_s, "seconds"), "until shown"),
+      ...term("New item wait, p90", shown(metrics.loop_new_item_wait_p90_s, "seconds"), "until shown"));
+    const rows = Object.keys(metrics).flatMap((key) => /^loop_impressions_from_(.+)/.exec(key)?.[1] ?? [])
+      .map((name) => [name.replaceAll("_", " "), metrics[`loop_impressions_from_${name}`], metrics[`loop_clicks_from_${name}`]])
+      .sort((one, other) => other[1] - one[1])
+      .map(([name, views, clicks]) => [name, short(views), short(clicks), shown(views ? clicks / views : null, "percent")]);
+    $("sources").replaceChildren(rows.length ? table(["Source", "impressions", "clicks", "click rate"], rows) : "");
+  };
+
   const showFacts = (job) => {
     const facts = [];
-    const fact = (name, value, note) => facts.push(make("dt", "", name), make("dd", "", value, note ? make("small", "", ` ${note}`) : null));
+    const fact = (...parts) => facts.push(...term(...parts));
     const sum = (name) => job.tables.reduce((total, one) => total + one[name], 0);
     const [live] = job.models;
     if (live && live.name !== job.job) {
@@ -324,6 +341,7 @@
     $("about").textContent = `${job.state}${answers} · model version ${whole(job.epoch)} · up ${seconds(Math.max(1, Math.round(up_s)))}`;
     showHealth(job);
     showCards(job);
+    showFeed(job);
     showMembers(job);
     showIncidents(job);
     showFacts(job);

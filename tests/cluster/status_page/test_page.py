@@ -16,6 +16,7 @@ from prometheus_client.parser import text_string_to_metric_families
 from tests.browser import LEAST_INK, Look, browser, ink, opened, photograph
 from tests.cluster.status_page.synthetic import half_an_hour, in_trouble
 from tests.conditions import until
+from tests.worker.test_reach import small_metrics
 from trilith.api.loop import Loop
 from trilith.base.clock import SystemClock
 from trilith.base.rpc.web_server import WebServer
@@ -77,7 +78,22 @@ def test_one_look_says_that_all_is_well(browser: Browser, look: Look) -> None:
         assert len(ink(page)) == 6
         assert min(ink(page)) > LEAST_INK
         assert page.locator("#problems li").count() == 0
+        assert page.locator("#feed").is_hidden()
         # Nothing runs out of the window.
+        assert page.evaluate("document.documentElement.scrollWidth <= innerWidth")
+
+
+@pytest.mark.parametrize("look", ["light", "phone"])
+def test_a_feed_shows_its_coverage_waits_and_sources(browser: Browser, look: Look) -> None:
+    job, history, incidents = half_an_hour()
+    metrics = {**job.status.metrics, **small_metrics().earnings.metrics()}
+    job = replace(job, status=replace(job.status, metrics=metrics))
+    with served((job, history, incidents)) as url, opened(browser, url, look) as page:
+        page.locator("#sources table").wait_for()
+        photograph(page, f"status-feed-{look}")
+        text = " ".join(page.locator("#feed").inner_text().split())
+        for part in ("coverage 75 %", "median 30 s", "p90 2 min", "trial 5 1 20 % own items 3 2"):
+            assert part in text
         assert page.evaluate("document.documentElement.scrollWidth <= innerWidth")
 
 

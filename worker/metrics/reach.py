@@ -1,0 +1,152 @@
+"""Measure a feed's catalog coverage, the wait of its new items, and its clicks by candidate source."""
+
+from __future__ import annotations
+
+import math
+import re
+from typing import TYPE_CHECKING, Any
+
+import numpy as np
+
+from trilith.ingest.joiner.keys import hashes_of
+from trilith.ingest.joiner.records import AFTER_ALL, event_times
+from trilith.ingest.joiner.spec import ITEM
+from trilith.model.arrow import dictionary
+from trilith.model.numbers import numbers_of
+from trilith.model.recommender.logged import CATALOG, SOURCE, WAIT
+from trilith.model.values import texts
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping
+
+    import pyarrow as pa
+
+    from trilith.base.arrays import F64, Bool
+    from trilith.worker.metrics.spec import LoopSpec
+
+# Coverage is exact up to this many shown items. Beyond that, its standard error is about 1.6 %.
+_SAMPLED = 4_096
+# The quantiles of the wait cover this many of the latest new items.
+_NEW_ITEMS = 1_000
+# Further sources count as "other".
+_MOST_SOURCES = 16
+
+
+class Reach:
+    """Mergeable counts of the columns that model.recommender.logged names. Not thread-safe.
+
+    An item is identified by a hash in [0, 1). Shown items are sampled by keeping the hashes below a limit (a
+    theta sketch, Dasgupta et al. 2016). Unlike HyperLogLog, such a sample can drop the items that have expired.
+    """
+
+    def __init__(self) -> None:
+        # The time in seconds, the catalog size and the items' TTL of the latest impression.
+        self._latest = (-math.inf, 0.0, math.inf)
+        self._limit = 1.0
+        self._shown: F64 = np.zeros((0, 2))  # hash, time of the last impression
+        self._waits: F64 = np.zeros((0, 3))  # hash, time of the first impression, wait
+        self._sources: dict[str, tuple[float, float]] = {}  # impressions, clicks
+
+    def __bool__(self) -> bool:
+        """Return whether any record had the columns."""
+        return self._latest[1] > 0
+
+    def update(
+        self, records: pa.RecordBatch, is_impression: Bool, clicks: F64, spec: LoopSpec
+    ) -> None:
+        """Count the records that have a catalog size. All records must have an event time."""
+        size = numbers_in(records, CATALOG)
+        if not (is_logged := np.isfinite(size) & (size >= 1)).any():
+            return
+        is_shown = is_logged & is_impression
+        if SOURCE in records.schema.names:
+            names, codes = dictionary(texts(records[SOURCE])[0])
+            counts = (
+                np.bincount(codes + 1, weights, len(names) + 1)[1:].tolist()
+                for weights in (is_shown, clicks * is_logged)
+            )
+            for name, shown, clicked in zip(names.to_pylist(), *counts, strict=True):
+                if name and (shown or clicked):
+                    self._credit(re.sub(r"[^a-z0-9]+", "_", name[:32].lower()), shown, clicked)
+        at_s = event_times(records, AFTER_ALL - 1)[0] / 1e6
+        last_s = at_s[is_logged].max()
+        last_size = size[is_logged & (at_s == last_s)].max()
+        latest = float(last_s), float(last_size), spec.item_ttl_s or math.inf
+        self._latest = max(self._latest, latest)
+        if spec.names_items:
+            hashes, has_item = hashes_of(records, ITEM)
+            rows = np.column_stack([hashes[:, 0] / 2.0**64, at_s, numbers_in(records, WAIT)])
+            rows = rows[is_shown & has_item]
+            waits = rows[np.isfinite(rows[:, 2])]
+            waits[:, 2] = waits[:, 2].clip(0)  # clocks may differ
+            self._add(rows[:, :2], waits)
+
+    def _credit(self, name: str, impressions: float, clicks: float) -> None:
+        if name not in self._sources and len(self._sources) >= _MOST_SOURCES:
+            name = "other"
+        before = self._sources.get(name, (0.0, 0.0))
+        self._sources[name] = before[0] + impressions, before[1] + clicks
+
+    def _add(self, shown: F64, waits: F64) -> None:
+        now_s, _, ttl_s = self._latest
+        shown = np.concatenate([self._shown, shown])
+        shown = shown[(shown[:, 0] < self._limit) & (shown[:, 1] >= now_s - ttl_s)]
+        shown = _one_per_item(shown[np.argsort(-shown[:, 1])])
+        if len(shown) > _SAMPLED:
+            self._limit = float(shown[_SAMPLED, 0])
+        self._shown = shown[:_SAMPLED]
+        waits = np.concatenate([self._waits, waits])
+        waits = _one_per_item(waits[np.lexsort((waits[:, 2], waits[:, 1]))])
+        self._waits = waits[np.argsort(waits[:, 1], kind="stable")[-_NEW_ITEMS:]]
+
+    def metrics(self) -> dict[str, float | None]:
+        """Return the metrics as loop_NAME. There are none unless records had the columns."""
+        if not self:
+            return {}
+        size, shown, waits = self._latest[1], len(self._shown) / self._limit, self._waits[:, 2]
+        found: dict[str, float | None] = {"loop_catalog_items": size}
+        found["loop_coverage"] = min(shown / size, 1.0) if shown else None
+        for percent in (50, 90):
+            wait_s = float(np.percentile(waits, percent)) if len(waits) else None
+            found[f"loop_new_item_wait_p{percent}_s"] = wait_s
+        for name, (impressions, clicks) in sorted(self._sources.items()):
+            found[f"loop_impressions_from_{name}"] = impressions
+            found[f"loop_clicks_from_{name}"] = clicks
+        return found
+
+    def merge(self, other: Reach) -> None:
+        self._latest, self._limit = max(self._latest, other._latest), min(self._limit, other._limit)
+        self._add(other._shown, other._waits)
+        for name, counts in other._sources.items():
+            self._credit(name, *counts)
+
+    def to_dict(self) -> dict[str, Any]:
+        return {
+            "latest": [*self._latest],
+            "limit": self._limit,
+            "shown": self._shown.tobytes(),
+            "waits": self._waits.tobytes(),
+            "sources": {name: [*counts] for name, counts in self._sources.items()},
+        }
+
+    def load(self, state: Mapping[str, Any]) -> None:
+        """Restore a result of to_dict(). Raises KeyError, TypeError or ValueError."""
+        at_s, size, ttl_s = map(float, state["latest"])
+        self._latest, self._limit = (at_s, size, ttl_s), float(state["limit"])
+        self._shown = np.frombuffer(state["shown"]).reshape(-1, 2)
+        self._waits = np.frombuffer(state["waits"]).reshape(-1, 3)
+        for name, (impressions, clicks) in dict(state["sources"]).items():
+            self._credit(name, impressions, clicks)
+
+
+def _one_per_item(rows: F64) -> F64:
+    """Return the first row of each hash, ordered by hash."""
+    found: F64 = rows[np.unique(rows[:, 0], return_index=True)[1]]
+    return found
+
+
+def numbers_in(records: pa.RecordBatch, name: str) -> F64:
+    """Return a column as float64[n], with NaN for missing values or a missing column."""
+    if name not in records.schema.names:
+        return np.full(records.num_rows, np.nan)
+    return numbers_of(records[name]).values
