@@ -44,6 +44,7 @@ from trilith.job.recipe.feature_slots import feature_slots
 from trilith.job.recipe.negatives import sampling_of
 from trilith.job.recipe.recommender import (
     check_recommender,
+    impression_reader,
     with_item_attributes,
     with_recommender_tables,
 )
@@ -247,6 +248,7 @@ def _model_plan(
         sampling_of(job),
         checks,
         served=served,
+        impressions=impression_reader(features, model),
     )
 
     unique = unique_events(job, errors)
@@ -255,7 +257,7 @@ def _model_plan(
         if len(features.tables) > 1:
             require(job.document, "several tables")
         specs = shard_specs(given, defaults, features, model, number)
-        specs = with_recommender_tables(specs, model)
+        specs = with_recommender_tables(specs, features, model)
         return with_state_tables(specs, features, unique, learned)
 
     made = make_shards(shards)

@@ -21,6 +21,8 @@ from trilith.model.features.vector import EncodedText, Vector
 from trilith.model.lookup import LookupBuilder
 from trilith.model.models.mlp import warm_up_layers
 from trilith.model.pipeline import Pipeline
+from trilith.model.recommender.clicks import CLICKS
+from trilith.model.recommender.exposure import Exposure
 from trilith.model.retrieval_logs import retrieval_logs
 from trilith.model.stacking import stacking_of
 from trilith.ps.buckets import specs_by_shard
@@ -44,6 +46,7 @@ if TYPE_CHECKING:
 
     from trilith.job.plan import Plan
     from trilith.model.features import FeatureLayout
+    from trilith.model.recommender.impressions import ImpressionReader
     from trilith.ps.shard_spec import ShardSpec
     from trilith.worker.learners import Learner
     from trilith.worker.metrics.spec import MetricsSpec
@@ -108,16 +111,21 @@ def _warm_up_training(plan: Plan, specs: Sequence[ShardSpec], duty: ProcessRole)
         shards=specs,
         enrichers=features.enrichers,
         logs=retrieval_logs(features),
+        item=features.recommended or "",
+        exposure=Exposure.of(features),
     )
     learner = LearnerFactory(model, layout, settings, stages).make_learner(client)
     keeps_items = features.recommended is not None and plan.examples.update_rule is not None
     if keeps_items or (train.grain == "example" and len(shards) > 1):
         keep_embeddings(shards[0].table(next(iter(layout.tables))), np.empty(0, np.uint64), 0)
     heads = len(plan.examples.label.loss.heads)
-    warm_up_learner(learner, layout, heads, len(features.counted_numbers))
+    warm_up_learner(
+        learner, layout, heads, len(features.counted_numbers), plan.examples.impressions
+    )
     if Pipeline.of(model).is_layered and duty != "shard":
         warm_up_layers()
-    if stacking_of(model) is not None and (is_alone or duty == "shard"):
+    is_stacked = stacking_of(model) is not None or CLICKS in model.dense_shapes()
+    if is_stacked and (is_alone or duty == "shard"):
         warm_up_stacking()
     if plan.train.metrics.frozen_s is not None and is_alone:
         frozen = FrozenModel(plan.train.metrics.frozen_s, plan.make_model(), layout)
@@ -215,18 +223,24 @@ def _extract_first_rows(plan: Plan) -> None:
 
 
 def warm_up_learner(
-    learner: Learner, layout: FeatureLayout, heads: int = 0, counted_numbers: int = 0
+    learner: Learner,
+    layout: FeatureLayout,
+    heads: int = 0,
+    counted_numbers: int = 0,
+    impressions: ImpressionReader | None = None,
 ) -> None:
     """Train a learner on a few synthetic examples. Discard the learner afterward.
 
     The first batch creates rows and the second finds them. `heads` is the label count of a multi-task model,
-    and `counted_numbers` the number of columns whose means are tracked.
+    and `counted_numbers` the number of columns whose means are tracked. `impressions` is set if the job has selection rules.
     """
     lookups = LookupBuilder(layout.tables)
     for step in range(2):
         batch = _synthetic(layout, step, heads)
         if step and batch.labels is not None:
             batch.labels[:] = 1  # a recommender only counts positive events
+        if impressions is not None:
+            batch = replace(batch, impressions=np.zeros_like(impressions.none(_ROWS)))
         each, numbers = np.arange(_ROWS), np.zeros((_ROWS, counted_numbers))
         seen = CountedExamples(batch, each, each, numbers=numbers if counted_numbers else None)
         prepared = Prepared(_no_records(), batch, seen=seen)

@@ -33,6 +33,7 @@ if TYPE_CHECKING:
     from trilith.model.features.rows import Rejection
     from trilith.model.heads import HeadLabels
     from trilith.model.labels import LabelSpec
+    from trilith.model.recommender.impressions import ImpressionReader
     from trilith.model.sample_weights import WeightSpec
     from trilith.model.served_scores import ServedScores
     from trilith.ps.stream import Spans
@@ -71,6 +72,7 @@ class ExampleSpec:
     named: The features whose original ID strings are stored.
     checks: Checks on raw columns. Rows that fail a check are excluded from training.
     served: Reads the predictions that were served, if the examples have them.
+    impressions: Reads Batch.impressions, if the job has selection rules.
     """
 
     features: FeatureSpec
@@ -82,6 +84,7 @@ class ExampleSpec:
     sampling: NegativeSampling | None = None
     checks: Mapping[str, ColumnCheckSection] = field(default_factory=dict)
     served: ServedScores | None = None
+    impressions: ImpressionReader | None = None
 
     @property
     def answers(self) -> tuple[str, ...]:
@@ -101,7 +104,8 @@ class ExampleSpec:
         else:
             named = [*self.explode.columns]
         statistics = self.features.statistics
-        if statistics.depend_on_slate if statistics else self.features.is_live:
+        reads_slates = self.features.is_live and not isinstance(self.label, EventWeights)
+        if statistics.depend_on_slate if statistics else reads_slates:
             named += self._slate_columns
         if not isinstance(self.event_time, OffsetClock):
             named.append(self.event_time.column)
@@ -111,7 +115,10 @@ class ExampleSpec:
     def optional_columns(self) -> tuple[str, ...]:
         """The names of the raw columns that are read if the source has them."""
         served = () if self.served is None else self.served.columns
-        return (*self.features.logged, *self._slate_columns, *served)
+        shown = () if self.impressions is None else self.impressions.columns
+        if isinstance(self.label, EventWeights) and self.label.click is not None:
+            shown += self.label.click.columns
+        return (*self.features.logged, *self._slate_columns, *served, *shown)
 
     @property
     def _slate_columns(self) -> list[str]:
@@ -140,10 +147,12 @@ class ExampleSpec:
         if statistics is not None and statistics.numbers:
             numbers = statistics.numbers_of(rows)
         extracted = self.features.extract(columns, event_ts_us)
-        rejections = {**extracted.rejections, **rows.rejections}
-        ids = extracted.columns
+        ids, clicks = extracted.columns, np.float32(0)
         if isinstance(self.label, EventWeights):
-            ids = self._clearing(ids, rows, labels == 0)
+            clicks = self.label.clicks(rows)
+            ids = self._clearing(ids, rows, (labels == 0) & np.isnan(clicks))
+        impressions = None if self.impressions is None else self.impressions.extract(rows, clicks)
+        rejections = {**extracted.rejections, **rows.rejections}
         batch = Batch(
             size=extracted.size,
             columns=ids,
@@ -155,24 +164,29 @@ class ExampleSpec:
             weights=weights,
             exact=self.features.exact_numbers(rows),
             served=None if self.served is None else self.served.extract(columns, labels, spans),
+            impressions=impressions,
         )
         return _without(batch, numbers, rejections, columns)
 
     @property
     def update_rule(self) -> UpdateRule | None:
         """The test for catalog updates, or None if the job can have none."""
-        if self.explode is not None or not self.features.is_live:
-            return None
         spec = self.features
+        is_recommender = isinstance(self.label, EventWeights)  # it reads its updates as events
+        if self.explode is not None or not (
+            spec.is_live or (spec.recommended and not is_recommender)
+        ):
+            return None
         computed = {one.name: one.of for one in spec.computed}
-        return UpdateRule.of(spec.given, self.label.columns, computed, spec.missing)
+        item = None if is_recommender else spec.recommended
+        return UpdateRule.of(spec.given, self.label.columns, computed, spec.missing, item)
 
     def assemble_updates(self, columns: pa.RecordBatch, event_ts_us: I64) -> Assembled:
         """Build a batch of catalog updates, with labels of 0. Only IDs and attributes can make a row bad."""
         spec, size = self.features, columns.num_rows
         columns, _ = spec.with_computed(columns)
         rows = InputRows(columns, event_ts_us, spec.missing)
-        owners = {one.attribute_of for one in spec.features}
+        owners = {spec.recommended, *(one.attribute_of for one in spec.features)}
         own = [f for f in spec.features if f.attribute_of or (f.name in owners and f.columns)]
         own = [one for one in own if one.attribute_of in {None, *(f.name for f in own)}]
         described = replace(spec, features=tuple(own), enrichers=(), held={})
@@ -194,6 +208,7 @@ class ExampleSpec:
             labels=np.zeros((size, heads) if heads else size, np.float32),
             weights=None if self.weight is None else np.zeros(size, np.float32),
             exact=spec.exact_numbers(rows),
+            impressions=None if self.impressions is None else self.impressions.none(size),
         )
         rejections = {**rows.rejections, **described.extract(columns, event_ts_us).rejections}
         numbers = np.full((size, len(spec.counted_numbers)), np.nan)
@@ -254,6 +269,7 @@ def select(batch: Batch, rows: I64) -> Batch:
         served=None if batch.served is None else batch.served[rows],
         hashes=None if batch.hashes is None else batch.hashes[rows],
         repeats=None if batch.repeats is None else batch.repeats[rows],
+        impressions=None if batch.impressions is None else batch.impressions[rows],
     )
 
 
@@ -265,6 +281,7 @@ def concatenated(batches: Sequence[Batch]) -> Batch:
     exact = [batch.exact for batch in batches if batch.exact is not None]
     hashes = [np.zeros(b.size, np.uint64) if b.hashes is None else b.hashes for b in batches]
     served = [batch.served for batch in batches if batch.served is not None]
+    shown = [batch.impressions for batch in batches if batch.impressions is not None]
     return replace(
         first,
         size=sum(batch.size for batch in batches),
@@ -279,4 +296,5 @@ def concatenated(batches: Sequence[Batch]) -> Batch:
         exact=np.concatenate(exact) if len(exact) == len(batches) else None,
         served=np.concatenate(served) if len(served) == len(batches) else None,
         hashes=None if first.hashes is None else np.concatenate(hashes),
+        impressions=np.concatenate(shown) if len(shown) == len(batches) else None,
     )

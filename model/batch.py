@@ -131,6 +131,7 @@ class Batch:
     served: The predictions that were served before the labels arrived, shaped like `labels`; NaN if unknown.
     hashes: The hashes by which the metrics detect copies of a row (worker.metrics.repeats), uint64[size].
     repeats: A mask of the examples that were trained on before, if any. They update no output stage.
+    impressions: With selection rules, what each record says about its impression (model.recommender.impressions).
     """
 
     size: int
@@ -148,6 +149,7 @@ class Batch:
     served: F32 | None = None
     hashes: U64 | None = None
     repeats: Bool | None = None
+    impressions: F32 | None = None
 
     def example_counts(self, labels: F32) -> F32 | None:
         """Return each example's weight, corrected for negative sampling, or None if all weights are 1."""
@@ -180,6 +182,7 @@ class Batch:
             served=None if self.served is None else self.served[rows],
             hashes=None if self.hashes is None else self.hashes[rows],
             repeats=None if self.repeats is None else self.repeats[rows],
+            impressions=None if self.impressions is None else self.impressions[rows],
         )
 
 

@@ -21,6 +21,8 @@ if TYPE_CHECKING:
     from trilith.model.features import Feature
     from trilith.model.missing import MissingTexts
 
+_OF_IMPRESSIONS = ("request_id", "position")
+
 
 class _Owner(NamedTuple):
     """The raw columns of an ID feature, of its attributes, and of all other features and the labels."""
@@ -33,6 +35,8 @@ class _Owner(NamedTuple):
 @dataclass(frozen=True, slots=True)
 class UpdateRule:
     """The test for a catalog update, which has an ID and some of its attributes, but no label or other feature.
+
+    A recommended item needs no attribute.
 
     An example whose label is missing by mistake has other features, such as a user, so it is still rejected.
     """
@@ -47,10 +51,12 @@ class UpdateRule:
         labels: Iterable[str],
         computed: Mapping[str, Iterable[str]],
         missing: MissingTexts,
+        recommended: str | None = None,
     ) -> UpdateRule | None:
         """Return the rule of a job, or None if its records cannot be told to be updates.
 
         labels: The label columns. computed: The raw columns of each computed column.
+        recommended: The feature of the recommended items, if any.
         """
 
         def raw(own: Iterable[Feature]) -> frozenset[str]:
@@ -61,9 +67,19 @@ class UpdateRule:
         for owner in features:
             ids = raw([owner])
             attributes = raw(one for one in features if one.attribute_of == owner.name) - ids
-            if ids and attributes and (others := raw(features) - ids - attributes):
+            if not ids or not (others := (raw(features) - ids - attributes)):
+                continue
+            if attributes:
                 owners.append(_Owner(ids, attributes, others.union(labels)))
+            if owner.name == recommended:
+                # An anonymous user's impression that lacks its label is no update.
+                owners.append(_Owner(ids, ids, others.union(labels, _OF_IMPRESSIONS)))
         return cls(tuple(owners), missing) if owners else None
+
+    def with_events(self, item: str, users: Iterable[str], others: Iterable[str]) -> UpdateRule:
+        """Return a rule that also matches a feed's outside events: an item and a user, but none of `others`."""
+        events = _Owner(frozenset([item]), frozenset(users), frozenset(others))
+        return UpdateRule((*self.owners, events), self.missing)
 
     def matches(self, columns: pa.RecordBatch) -> Bool:
         """Return a mask of the records that are catalog updates."""

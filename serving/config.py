@@ -9,6 +9,7 @@ from trilith.base.rpc.http_calls import IDLE_S
 from trilith.base.rpc.service_keys import ServiceTls, ServiceTokens, tls_key, tokens_key
 from trilith.base.rpc.tracing import TracingSection
 from trilith.base.section import Address, Duration, Text, at_most, bounded, key, section
+from trilith.model.selection import SelectionRules
 from trilith.serving.errors import ConfigError
 
 _PORTS = range(65_536)
@@ -80,6 +81,12 @@ class RecommendSettings:
         "Attribute of the items that withdraws an item from all recommendations while it is false, no or "
         "0, or for a numeric attribute, at most 0. Items without a value are available. If null, all are.",
         "in_stock",
+        default=None,
+    )
+    selection: SelectionRules | None = key(
+        "Keeps clicked items from returning, demotes ignored items and gives new items a trial. The job "
+        "must train on what it shows. If null, only a recommender with a label has such rules.",
+        {"user": "user"},
         default=None,
     )
 

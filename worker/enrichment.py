@@ -90,7 +90,7 @@ class EnrichingLearner(ForwardingLearner):
             dropped, lost = delayed.unserved(prepared, arrivals)
             if len(dropped) or len(lost):
                 prepared, are_stale = _without_labels(prepared, dropped, lost), True
-        if self._enrichers or arrivals is not None:
+        if self._enrichers or arrivals is not None or prepared.seen is not None:
             batch, seen = prepared.batch, prepared.seen
             enriched = batch
             if seen is not None and seen.batch.size:
@@ -108,7 +108,8 @@ class EnrichingLearner(ForwardingLearner):
             records = InputRows(prepared.records.columns, batch.event_ts_us)
             for one in self._enrichers:
                 batch = one.as_served(batch, records)
-            prepared = replace(prepared, batch=batch, seen=None)
+            seen = seen._replace(batch=enriched) if seen and seen.batch.size else None
+            prepared = replace(prepared, batch=batch, seen=seen)
         lookups, flat = ready.lookups, ready.flat
         if are_stale:
             lookups, flat = self._lookups.build(prepared.batch) if self.needs_lookups else {}, None

@@ -14,6 +14,7 @@ from trilith.worker.alignment import MAX_WAIT_S, AlignedLearner, Alignment
 from trilith.worker.delayed_labels import DelayedLabels
 from trilith.worker.enrichment import EnrichingLearner, LoggingLearner
 from trilith.worker.example_learners import example_learner, has_local_shard
+from trilith.worker.feed import ExposureLearner
 from trilith.worker.grain import Grain, trains_per_example
 from trilith.worker.heartbeat import BEAT_S, Assignment
 from trilith.worker.learners import BatchLearner, flattened, with_lookups, without_lookups
@@ -29,6 +30,7 @@ if TYPE_CHECKING:
     from trilith.model.features import FeatureLayout
     from trilith.model.features.enricher import Enricher
     from trilith.model.model import Model
+    from trilith.model.recommender.exposure import Exposure
     from trilith.model.retrieval_logs import RetrievalLog
     from trilith.ps.client import RoutingClient
     from trilith.ps.shard_spec import ShardSpec
@@ -53,6 +55,7 @@ class WorkerSettings:
     lateness_us: The event-time lag at which an example counts as late.
     max_unusable: The largest allowed fraction of rejected records.
     learns_once: Whether to drop duplicate events.
+    item, exposure: The recommended feature, if any, and the state of its selection rules.
     compensates: Whether to correct stale gradients (ADR 0070).
     shrinks_batches: Whether a young model's batches are divided among the workers (ADR 0071).
     make_recommender: For the top-k metrics of a model with serve.recommend (ADR 0094).
@@ -74,6 +77,8 @@ class WorkerSettings:
     learns_once: bool = False
     enrichers: Sequence[Enricher] = ()
     logs: tuple[RetrievalLog, ...] = ()
+    item: str = ""
+    exposure: Exposure | None = None
     compensates: bool = False
     batch_size: int = 1
     shrinks_batches: bool = False
@@ -110,12 +115,15 @@ class LearnerFactory:
             learner = inner.planning(learner)
         if self._sampler is not None:
             learner = self._sampler.sampling(learner, client)
+        if self._settings.exposure is not None and not self.recommends:
+            learner = ExposureLearner(learner, client, self._settings.exposure, self._settings.item)
         if self._settings.logs:
             learner = LoggingLearner(learner, self._settings.logs)
         delayed = None
         if (waiting := self._settings.waiting) is not None:
             delayed = DelayedLabels(self._model, client, self._layout, enrichers, waiting)
-        if enrichers or self._settings.learns_once or delayed is not None:
+        lists_items = self._settings.item and not self.recommends
+        if enrichers or lists_items or self._settings.learns_once or delayed is not None:
             learner = EnrichingLearner(learner, client, self._layout, enrichers, delayed)
         return learner
 

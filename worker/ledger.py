@@ -11,6 +11,7 @@ import numpy as np
 from trilith.ingest.sources.passes import LABELS, pass_of
 from trilith.ingest.stream.events import COUNTER
 from trilith.model.assemble import select
+from trilith.model.recommender.impressions import CLICK, INPUTS
 from trilith.worker.errors import MetricsError
 from trilith.worker.metrics.earnings import columns_of
 from trilith.worker.metrics.heads import metrics_by_label
@@ -226,15 +227,26 @@ class Ledger:
         retrieval = self._metrics.retrieval
         if self.validating and retrieval is not None and learned.retrieval is not None:
             retrieval.update(learned.retrieval, batch.event_ts_us)
+        size, times_us = batch.size, batch.event_ts_us
+        is_update = (labels == 0) & (not self._metrics.spec.has_labels)
+        if batch.impressions is not None and batch.impressions.shape[1] > INPUTS:
+            # A feed predicts only its impressions, and its other records are events and catalog updates.
+            clicks, rows = batch.impressions[:, CLICK], np.flatnonzero(~np.isnan(at_training))
+            is_update, labels = (labels == 0) & np.isnan(clicks), clicks[rows]
+            batch, records = replace(select(batch, rows), labels=labels), records.only(rows)
+            at_training, unshrunk, scored = at_training[rows], unshrunk[rows], probabilities[rows]
+            learned = replace(learned, gradients=None)
+        else:
+            scored = probabilities
         if self.validating and not self._metrics.spec.has_labels:
             self._observe_events(batch, labels)
-        elif self.validating:
+        elif self.validating and (batch.size or not size):
             if batch.served is not None:
                 weights = batch.example_counts(labels)
                 self._unscored_served.append(
                     (batch.served, at_training, labels, batch.event_ts_us, weights)
                 )
-            self._score(probabilities, batch, labels, groups, records.slate_starts)
+            self._score(scored, batch, labels, groups, records.slate_starts)
             # The frozen model predicts at training time, so the live model must too.
             self._compare(batch, labels, at_training)
             each = metrics_by_label(self._metrics).values() or [self._metrics]
@@ -244,15 +256,15 @@ class Ledger:
             if self._observer is not None:
                 self._observer.observe(batch, unshrunk, learned.gradients)
             if self._on_scored is not None and batch.size:
-                self._on_scored(records, probabilities)
-        self._record_times(batch.event_ts_us)
+                self._on_scored(records, scored)
+        self._record_times(times_us)
         self.retimed += prepared.retimed
-        updates = 0 if self._metrics.spec.has_labels else int(np.count_nonzero(labels == 0))
-        self.examples += batch.size - updates
+        updates = int(np.count_nonzero(is_update))
+        self.examples += size - updates
         self.catalog_updates += updates
         if self._on_batch is not None:
-            self._on_batch(records, as_logged, probabilities)
-        return batch.size - updates
+            self._on_batch(prepared.records, as_logged, probabilities)
+        return size - updates
 
     def _record_earnings(self, raw: MicroBatch) -> None:
         """Buffer the records of a closed loop that lie beyond the counted offsets."""

@@ -10,26 +10,32 @@ from typing import TYPE_CHECKING, NamedTuple
 import numpy as np
 
 from trilith.model.fids import is_anonymous
+from trilith.model.recommender.clicks import CLICKS
 from trilith.model.recommender.guests import logins_of
+from trilith.model.recommender.impressions import CLICK
 from trilith.model.recommender.ranker import RANKER, STEP_REQUESTS
 from trilith.model.recommender.tables import HALF_LIVES_S
 from trilith.model.recommender.updates import changes_of, hidden_in
 from trilith.ps.messages import Origin, RowGradients
+from trilith.worker.feed import click_step, feed_updates
 from trilith.worker.learners import ForwardingLearner, Outcome, SynchronousLearner
 from trilith.worker.metrics.retrieval import RetrievalSample
 from trilith.worker.step import BatchState, empty_step, names_of
 
 if TYPE_CHECKING:
+    from collections.abc import Mapping
+
     from trilith.base.arrays import F32, I64, U64
     from trilith.model.batch import Batch
     from trilith.model.models.recommender import Recommending
     from trilith.model.recommender.retrieval import Retrieved
     from trilith.model.recommender.updates import Changes
     from trilith.ps.client import RoutingClient
-    from trilith.ps.messages import StateUpdate
+    from trilith.ps.messages import Pulled, StateUpdate
     from trilith.worker.learners import Learner, Ready
     from trilith.worker.stages import Stages
     from trilith.worker.step import BatchResult, TrainingStep
+    from trilith.worker.stream.preparation import CountedExamples, Prepared
 
 # A request costs as much as counting ten events. The share of events that become requests is 1 for this many
 # events, and then falls in inverse proportion, down to the first _LEAST_REQUESTS events of each batch.
@@ -65,61 +71,91 @@ class RecommenderLearner(SynchronousLearner):
 
     def plan(self, ready: Ready) -> None:
         """Read the state that a batch needs, and compute its push."""
-        batch = ready.prepared.batch
-        if not batch.size:
-            self._planned.append(_Planned(empty_step(batch), {}, None))
+        prepared = ready.prepared
+        if not prepared.batch.size and (prepared.seen is None or self._retrieval.clicks is None):
+            self._planned.append(_Planned(empty_step(prepared.batch), {}, None))
             return
         with self._stages.spent_on("compute"):
-            self._planned.append(self._plan(batch))
+            self._planned.append(self._plan(prepared))
 
-    def _plan(self, batch: Batch) -> _Planned:
-        users, items = (
-            batch.columns[name].fids for name in (self._options.user, self._options.item)
-        )
+    def _plan(self, prepared: Prepared) -> _Planned:
+        batch, seen, retrieval = prepared.batch, prepared.seen, self._retrieval
         pulled = self._client.begin_pull({}, dense=True).result()
+        step = replace(
+            empty_step(batch), probabilities=np.zeros(batch.size, np.float32), names=names_of(batch)
+        )
+        if retrieval.clicks is None:
+            return self._counted(step, batch, None, pulled)
+        users, guests, items = self._ids(batch)
+        users = users if guests is None else np.where(is_anonymous(users), guests, users)
+        found = click_step(retrieval, prepared, users, items, pulled.dense, self._client.pull)
+        step = replace(step, probabilities=found[0], dense=found[1])
+        if seen is None or not seen.batch.size:
+            return _Planned(step, {}, None)
+        newest_us = max(step.event_ts_us, int(seen.batch.event_ts_us.max()))
+        return self._counted(replace(step, event_ts_us=newest_us), seen.batch, seen, pulled)
+
+    def _ids(self, batch: Batch) -> tuple[U64, U64 | None, U64]:
+        """Return a batch's users, its guests if the model has any, and its items."""
+        columns, options = batch.columns, self._options
+        guests = None if options.guest is None else columns[options.guest].fids
+        return columns[options.user].fids, guests, columns[options.item].fids
+
+    def _counted(
+        self, step: TrainingStep, batch: Batch, seen: CountedExamples | None, pulled: Pulled
+    ) -> _Planned:
+        """Add the counts of a batch to a step, and train the ranker on its events. A feed counts `seen`."""
+        users, guests, items = self._ids(batch)
         trained = self._retrieval.events(self._client.pull)
         sampled = max(_LEAST_REQUESTS, math.ceil(batch.size * _ALL_EVENTS / max(trained, 1)))
-        state, pull, guest = self._retrieval.state, self._client.pull, self._options.guest
-        guests = None if guest is None else batch.columns[guest].fids
+        state, pull = self._retrieval.state, self._client.pull
         others = [hidden_in(state, batch, users, guests, items, pull)] if state.hides else []
-        if guests is None:
-            changes = changes_of(self._retrieval, batch, users, items, sampled, pull)
-        else:
+        if guests is not None:
             others.append(logins := logins_of(state, batch, users, guests, items, pull))
-            users, moved = logins.owners, logins.applied(pull)
-            changes = changes_of(self._retrieval, batch, users, items, sampled, moved)
+            users, pull = logins.owners, logins.applied(pull)
+        changes = changes_of(self._retrieval, batch, users, items, sampled, pull)
+        updates = changes.updates
         for one in others:
-            changes = changes._replace(updates=one.before(changes.updates))
+            updates = one.before(updates)
+        if seen is not None:
+            updates |= feed_updates(self._retrieval, seen, users, items, self._client.pull)
         fids, counts = np.unique(np.append(users[~is_anonymous(users)], items), return_counts=True)
         counted = RowGradients(fids, -counts[:, None].astype(np.float32), counts.astype(np.uint32))
-        step = replace(
-            empty_step(batch),
-            probabilities=np.zeros(batch.size, np.float32),
-            rows={self._table: counted},
-            names=names_of(batch),
-        )
+        step = replace(step, rows={self._table: counted})
         if not len(changes.rows):
-            return _Planned(step, changes.updates, None)
+            return _Planned(step, updates, None)
         before = pulled.dense[RANKER]
         after = before.copy()
-        sample = self._train(after, batch, changes, items)
+        sample = self._train({**pulled.dense, RANKER: after}, batch, changes, items)
+        if seen is not None and seen.learned is not None:
+            rows = np.flatnonzero(seen.learned >= 0)
+            rows = rows[np.argsort(seen.learned[rows])]
+            sample = sample.among(seen.learned[rows])
+            sample = sample._replace(rows=rows[sample.rows])
         weight = min(len(changes.rows) / (STEP_REQUESTS * _ADDED_STEPS), 1.0)
-        change = {RANKER: (before - after) / np.float32(weight)}
+        change = {**step.dense, RANKER: (before - after) / np.float32(weight)}
         step = replace(step, dense=change, origin=Origin(pulled.versions, weight, 1))
-        return _Planned(step, changes.updates, sample)
+        return _Planned(step, updates, sample)
 
-    def _train(self, ranker: F32, batch: Batch, changes: Changes, items: U64) -> RetrievalSample:
-        """Train the ranker in place on the batch's requests, and return what it would have recommended."""
+    def _train(
+        self, dense: Mapping[str, F32], batch: Batch, changes: Changes, items: U64
+    ) -> RetrievalSample:
+        """Train the ranker in place on the batch's requests, and return what the model would have recommended."""
         assert batch.labels is not None  # noqa: S101  # it is a training batch
-        retrieval, requests, wanted = self._retrieval, changes.requests, changes.wanted
-        found = retrieval.retrieve(requests, self._k, self._client.pull)
+        retrieval, wanted, pull = self._retrieval, changes.wanted, self._client.pull
+        contexts = retrieval.state.contexts_in(batch)[changes.rows]
+        requests = retrieval.in_feed(changes.requests, contexts, pull)
+        found = retrieval.retrieve(requests, self._k, pull)
         listed, targets = found.listed, np.full(len(requests), -1)
         hits = np.flatnonzero(listed.items == wanted[listed.requests])
         targets[listed.requests[hits]] = hits
-        weights = batch.labels[changes.rows]
-        scores = retrieval.ranker.train(ranker, found.x, listed.offsets, targets, weights)
+        weights, own = batch.labels[changes.rows], changes.are_tests
+        scores = retrieval.ranker.train(dense[RANKER], found.x, listed.offsets, targets, weights)
+        if retrieval.clicks is not None and batch.impressions is not None:
+            scores = retrieval.clicks.logits(dense[CLICKS], retrieval.click_inputs(found, scores))
+            # A feed would always find the items that it has shown itself.
+            own = own & np.isnan(batch.impressions[changes.rows, CLICK])
         top, popular = self._top(found, scores), self._popular(found, targets)
-        own = changes.are_tests
         rows = changes.rows[own]
         return RetrievalSample(rows, items[rows], top[own], popular[own], changes.weight, items)
 

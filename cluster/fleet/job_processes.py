@@ -15,6 +15,8 @@ from trilith.ingest.sources.staged import staged
 from trilith.ingest.stream.events import ReadFailures, live
 from trilith.job.opening.stream import open_stream as stream_of_plan
 from trilith.job.recipe.delay import waiting_folder
+from trilith.model.recommender.events import EventWeights
+from trilith.model.recommender.exposure import Exposure
 from trilith.model.retrieval_logs import retrieval_logs
 from trilith.worker.heartbeat_thread import WorkerIdentity
 from trilith.worker.learner_factory import WorkerSettings
@@ -103,6 +105,8 @@ def worker_settings(plan: Plan, number: int, workers: int, *, staleness: int) ->
         learns_once=train.unique is not None,
         enrichers=plan.examples.features.enrichers,
         logs=retrieval_logs(plan.examples.features),
+        item=plan.examples.features.recommended or "",
+        exposure=Exposure.of(plan.examples.features),
         compensates=train.compensates,
         batch_size=train.batch_size,
         shrinks_batches=train.active_workers == "all",
@@ -117,7 +121,7 @@ def worker_settings(plan: Plan, number: int, workers: int, *, staleness: int) ->
 def _make_recommender(plan: Plan) -> Callable[[], TrainingRecommender] | None:
     """Return what computes the top-k metrics of a model that predicts labels, if the job recommends."""
     settings, features = plan.serve.recommend, plan.examples.features
-    if settings is None or not plan.train.metrics.has_labels:
+    if settings is None or isinstance(plan.examples.label, EventWeights):
         return None
     from trilith.serving.recommend.in_training import TrainingRecommender
 

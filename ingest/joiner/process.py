@@ -26,7 +26,7 @@ from trilith.ingest.joiner.inputs import JoinInputs
 from trilith.ingest.joiner.joiner import Joiner
 from trilith.ingest.joiner.outputs import Outputs
 from trilith.ingest.joiner.parked import ParkedRows
-from trilith.ingest.joiner.records import AFTER_ALL, BEFORE_ALL, REPORTED
+from trilith.ingest.joiner.records import AFTER_ALL, BEFORE_ALL, REPORTED, with_timestamps
 from trilith.ingest.joiner.segments import Segments
 from trilith.ingest.joiner.spec import REQUEST
 from trilith.ingest.joiner.store import Changes, Era, JoinState, JoinStore
@@ -46,6 +46,7 @@ if TYPE_CHECKING:
     from trilith.ingest.sink import EventSink
     from trilith.ingest.stream.events import Source
     from trilith.model.catalog_updates import UpdateRule
+    from trilith.model.event_time import EventTimeSpec
 
 logger = logging.getLogger(__name__)
 
@@ -79,6 +80,8 @@ class JoinPlan:
     partitioned_by: The column that selects each example's output partition, among `sink` and `more_sinks`.
     partitioner: The hash that assigns requests to joiners. If set, both sources must be SharedSources.
     updates: The test for catalog updates among the actions. They are copied to the examples at once.
+        So are the events that a feed did not cause.
+    event_time: Set if impressions have the job's time as a timestamp in another column. Updates then get it too.
     """
 
     spec: JoinSpec
@@ -97,6 +100,7 @@ class JoinPlan:
     partitioned_by: str = REQUEST
     partitioner: str | None = None
     updates: UpdateRule | None = None
+    event_time: EventTimeSpec | None = None
 
     @property
     def consumer(self) -> str:
@@ -249,7 +253,11 @@ class JoinerProcess(Closing):
             return actions
         # Joiners that all read the whole stream leave these records to the first.
         if plan.part == 0 or plan.partitioner is not None:
-            self._changes.examples.append(where(actions, is_update))
+            updates = where(actions, is_update)
+            timed = (
+                updates if plan.event_time is None else with_timestamps(updates, plan.event_time)
+            )
+            self._changes.examples.append(timed)
         return where(actions, ~is_update)
 
     def commit(self) -> None:

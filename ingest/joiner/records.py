@@ -13,6 +13,8 @@ from trilith.ingest.arrow import arrow_array
 from trilith.ingest.joiner.keys import keys_of, request_keys
 from trilith.ingest.joiner.spec import ACTION, ITEM, ITEMS, REPORT, REQUEST, TIME, UNUSED, VALUE
 from trilith.model.arrow import empty_text, filled_words, lists_of, nulls, plain, take
+from trilith.model.errors import FeatureError
+from trilith.model.features.rows import InputRows
 from trilith.model.numbers import numbers_of
 from trilith.model.values import texts
 
@@ -21,6 +23,7 @@ if TYPE_CHECKING:
 
     from trilith.base.arrays import F64, I64, U8, U64, Bool
     from trilith.ingest.joiner.spec import LabelSpec
+    from trilith.model.event_time import EventTimeSpec
 
 # Far enough from the int64 limits that adding a window cannot overflow.
 BEFORE_ALL, AFTER_ALL = -(1 << 61), 1 << 61
@@ -186,6 +189,25 @@ def without_times_after(records: pa.RecordBatch, latest_us: I64) -> pa.RecordBat
     column: Any = records.column(place)
     nothing = pa.scalar(None, column.type)
     return records.set_column(place, TIME, pc.if_else(arrow_array(absurd), nothing, column))
+
+
+def with_timestamps(records: pa.RecordBatch, spec: EventTimeSpec) -> pa.RecordBatch:
+    """Return the records with timestamps in the column of `spec`: their own time, or else that of their arrival.
+
+    An unreadable time becomes null, so that workers quarantine the record.
+    """
+    times_us, known = event_times(records, AFTER_ALL)
+    rows = InputRows(records, times_us)
+    if rows.says(spec.column):
+        given = ~nulls(plain(records[spec.column]))
+        try:
+            times_us, known = np.where(given, spec.extract(rows), times_us), known | given
+            known[[at for at in rows.rejections if given[at]]] = False
+        except FeatureError:
+            known &= ~given
+    columns: dict[str, Any] = dict(zip(records.schema.names, records.columns, strict=True))
+    columns[spec.column] = pa.array(times_us, pa.timestamp("us", "UTC"), mask=~known)
+    return pa.RecordBatch.from_pydict(columns)
 
 
 def event_times(records: pa.RecordBatch, latest_us: int) -> tuple[I64, Bool]:

@@ -7,9 +7,10 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from trilith.ingest.events_service.stream_rules import JoinRules, SourceRules, StreamRules, Unjoined
-from trilith.ingest.joiner.spec import ACTION, REQUEST
 from trilith.job.opening.join import JOINER_STATE, streams_folder
-from trilith.job.recipe.examples import draws_negatives, event_time_of, update_rule
+from trilith.job.opening.runtime import logged_impressions
+from trilith.job.recipe.examples import draws_negatives, event_time_of, unjoined_rule, update_rule
+from trilith.job.recipe.recommender import is_feed
 from trilith.job.schema.columns import named_columns
 from trilith.job.schema.live_sources import EmbeddedLogSource
 from trilith.model.event_time import OffsetClock
@@ -115,7 +116,7 @@ def stream_rules(job: LoadedJob, errors: ErrorLocations) -> StreamRules:
             others |= {_ACTIONS}
         else:
             unjoined = Unjoined(_ACTIONS, reason, JOINER_STATE)
-    updates = update_rule(job, _label_columns(job) if join is None else (REQUEST, ACTION))
+    updates = update_rule(job, _label_columns(job)) if join is None else unjoined_rule(job)
     return StreamRules(source_rules, join_rules, others, misplaced, unjoined, updates)
 
 
@@ -125,7 +126,7 @@ def _source_rules(job: LoadedJob, stream: str, errors: ErrorLocations) -> Source
     features |= {name for one in (settings.computed or {}).values() for name in one.of}
     columns = {*named_columns(job), *features}
     if explode is None:
-        required = () if draws_negatives(job) else _label_columns(job)
+        required = () if draws_negatives(job) or is_feed(job) else _label_columns(job)
     else:
         required = (next(iter(explode.lists.values())),)
         # The keys of explode.columns name columns of the examples, not of the records.
@@ -141,7 +142,7 @@ def _source_rules(job: LoadedJob, stream: str, errors: ErrorLocations) -> Source
 
 
 def _join_rules(job: LoadedJob, join: JoinSection) -> JoinRules:
-    events, impressions = job.settings.events, job.settings.serve.impressions
+    events, impressions = job.settings.events, logged_impressions(job)
     actions = frozenset(label.action or name for name, label in join.labels.items())
     return JoinRules(
         join.impressions,

@@ -11,12 +11,16 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from trilith.base.clock import SystemClock
 from trilith.ingest.errors import JoinSpecError, JoinStoreError, SinkError
-from trilith.ingest.joiner.spec import ACTION, REQUEST, TIME, JoinSpec, LabelSpec
-from trilith.job.recipe.examples import update_rule
+from trilith.ingest.joiner.spec import REQUEST, TIME, JoinSpec, LabelSpec
+from trilith.job.opening.runtime import logged_impressions
+from trilith.job.recipe.examples import event_time_of, label_of, unjoined_rule
+from trilith.job.recipe.recommender import is_feed
 from trilith.job.recipe.state import tallied_columns
 from trilith.job.schema.document import ErrorLocations
 from trilith.job.schema.join import MOST_PARTITIONS
 from trilith.job.schema.live_sources import EmbeddedLogSource
+from trilith.model.event_time import EventTimeSpec
+from trilith.model.recommender.events import EventWeights
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
@@ -171,10 +175,27 @@ def open_join(
             part=part,
             parts=parts,
             more_sinks=streams.sinks[1:],
-            partitioned_by=settings.slate_column or REQUEST,
+            partitioned_by=_partitioned_by(job, errors),
             partitioner=streams.partitioner,
-            updates=update_rule(job, (REQUEST, ACTION)),
+            updates=unjoined_rule(job),
+            event_time=_logged_time(job, errors),
         )
+
+
+def _partitioned_by(job: LoadedJob, errors: ErrorLocations) -> str:
+    """Return the column that keeps a slate's examples together, and in a feed all those of a user."""
+    if is_feed(job) and isinstance(label := label_of(job, errors), EventWeights):
+        return label.user
+    return job.settings.slate_column or REQUEST
+
+
+def _logged_time(job: LoadedJob, errors: ErrorLocations) -> EventTimeSpec | None:
+    """Return the job's event time if its servers log it as a timestamp in a column of its own."""
+    section = logged_impressions(job)
+    if section is None or section.time_column in (None, TIME):
+        return None
+    time = event_time_of(job, errors)
+    return time if isinstance(time, EventTimeSpec) else None
 
 
 @contextmanager

@@ -13,11 +13,12 @@ from trilith.base.section import as_written
 from trilith.base.units import format_duration
 from trilith.job.opening.access import LAST_PORT, access, host_and_port
 from trilith.job.recipe.defaults import Defaults
-from trilith.job.recipe.examples import heads_of, unique_events
+from trilith.job.recipe.examples import heads_of, label_of, unique_events
+from trilith.job.recipe.recommender import is_feed
 from trilith.job.recipe.slates import has_ranking_metrics
 from trilith.job.schema.columns import logged_position
 from trilith.job.schema.compatibility import require
-from trilith.job.schema.document import url_or_path
+from trilith.job.schema.document import ErrorLocations, url_or_path
 from trilith.job.schema.problems import did_you_mean
 from trilith.model.models.recommender import RecommenderModel
 from trilith.ps.store.settings import InitFromSection, StoreSection
@@ -29,7 +30,6 @@ if TYPE_CHECKING:
     import pyarrow as pa
 
     from trilith.job.plan import Plan
-    from trilith.job.schema.document import ErrorLocations
     from trilith.job.schema.job_file import LoadedJob
     from trilith.job.schema.operator_sections import ClusterSection, ResourcesSection
     from trilith.job.schema.train_section import TrainSection
@@ -61,14 +61,14 @@ def train_section(job: LoadedJob, errors: ErrorLocations, *, timed: bool) -> Tra
     with errors.located_at("train", "metrics"):
         metrics = replace(
             train.metrics,
-            impressions=has_ranking_metrics(job),
+            impressions=has_ranking_metrics(job) and not is_recommender,
             impression_column=job.settings.slate_column,
             # Durations are meaningless if time is only the record order.
             frozen_s=train.metrics.frozen_s
             if timed and not is_recommender and not all(numbers for _, numbers in heads)
             else None,
             of_numbers=loss.of_numbers,
-            has_labels=not is_recommender,
+            has_labels=not is_recommender or job.settings.label is not None,
             top_k=train.metrics.ndcg_at if is_recommender or job.settings.serve.recommend else None,
             heads=heads if loss.heads else (),
         )
@@ -136,20 +136,22 @@ def serve_section(
             # Threads that wait for embeddings leave the CPU free for other predictions.
             parallel_predictions=serve.threads if serve.parts > 1 else 1,
             tracing=job.settings.tracing,
-            impressions=_impressions(job),
+            impressions=logged_impressions(job),
             **reached,
         )
     _check_impressions(job, errors)
     return found
 
 
-def _impressions(job: LoadedJob) -> ImpressionSettings | None:
+def logged_impressions(job: LoadedJob) -> ImpressionSettings | None:
     """Resolve `serve.impressions`. A job with a history logs that history's time column too."""
     section, time = job.settings.serve.impressions, job.settings.event_time
     if section is None:
         return None
     section = replace(
         section,
+        item=section.item
+        or (label_of(job, ErrorLocations(job.document)).columns[0] if is_feed(job) else None),
         has_random_share=job.settings.serve.random_share is not None,
         infers_slates=job.settings.slates is None,
         ignores_position=bool(logged_position(job)),
@@ -162,7 +164,7 @@ def _impressions(job: LoadedJob) -> ImpressionSettings | None:
 
 def _check_impressions(job: LoadedJob, errors: ErrorLocations) -> None:
     """Raise JobFileError if impressions cannot be logged as configured."""
-    section = job.settings.serve.impressions
+    section = logged_impressions(job)
     if section is None:
         return
     columns = {getattr(one, "column", None) or one.name for one in job.settings.features}

@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING
 
 from trilith.ingest.joiner.spec import SCORE
 from trilith.job.opening.feedback import reads_examples
+from trilith.job.opening.runtime import logged_impressions
 from trilith.job.recipe.examples import draws_negatives
 from trilith.job.schema.columns import logged_position, named_columns
 from trilith.model.served_scores import ServedScores
@@ -43,7 +44,7 @@ def loop_of(job: LoadedJob, recommended: str | None) -> LoopSpec | None:
 
     recommended: The name of the feature whose IDs servers recommend, if any.
     """
-    settings, join, logged = job.settings, job.settings.join, job.settings.serve.impressions
+    settings, join, logged = job.settings, job.settings.join, logged_impressions(job)
     if join is None or not reads_examples(job, join) or draws_negatives(job):
         return None
     trained = [one.column for one in (settings.label, *(settings.labels or ())) if one is not None]

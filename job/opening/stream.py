@@ -235,7 +235,11 @@ def _splits_freely(plan: Plan, stage: Stage | None) -> bool:
     """Return whether several batches may be prepared as one, and split afterwards at any offset."""
     features = plan.examples.features
     return not (
-        features.is_live or features.slate_columns or plan.train.delay or _is_padded(plan, stage)
+        features.is_live
+        or features.selection
+        or features.slate_columns
+        or plan.train.delay
+        or _is_padded(plan, stage)
     )
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 from trilith.job.recipe.examples import event_time_of, label_of
+from trilith.job.recipe.recommender import is_feed
 from trilith.job.recipe.slates import slates_of
 from trilith.job.schema.document import ErrorLocations, url_or_path
 from trilith.model.event_time import EventTimeSpec
@@ -48,7 +49,7 @@ def definition_of(job: LoadedJob, recipe: ModelRecipe | None = None) -> dict[str
     found |= {key: root[key] for key in _WHOLE_KEYS if root.get(key) is not None}
     train = {key: value for key, value in root.get("train", {}).items() if key != "quarantine"}
     slates = (slates_of(job) if recipe is None else recipe.slates).value
-    if slates is not None and slates.column is not None:
+    if slates is not None and slates.column is not None and not is_feed(job):
         train["metrics"] = {**train.get("metrics", {}), "impression": slates.column}
     if train:
         found["train"] = train

@@ -6,8 +6,9 @@ import logging
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any, TypeGuard
 
+from trilith.ingest.joiner.spec import ACTION, REQUEST
 from trilith.ingest.sources.passes import name_in_source
-from trilith.job.recipe.recommender import event_weights
+from trilith.job.recipe.recommender import event_weights, is_feed, selection_rules
 from trilith.job.schema.events import EVENT_TIMES
 from trilith.job.schema.problems import did_you_mean
 from trilith.model.catalog_updates import UpdateRule
@@ -120,6 +121,7 @@ def feature_spec(
             },
             recommended=_recommended(job, features.values(), errors),
             drawn=drawn_items(job),
+            selection=selection_rules(job, errors),
         )
 
 
@@ -223,7 +225,26 @@ def update_rule(job: LoadedJob, labels: Sequence[str]) -> UpdateRule | None:
         return None
     computed = {name: one.of for name, one in (settings.computed or {}).items()}
     missing = USUAL_MISSING if settings.missing is None else MissingTexts(settings.missing, ())
-    return UpdateRule.of([one.feature() for one in settings.features], labels, computed, missing)
+    model, item = (
+        settings.model,
+        None if settings.serve.recommend is None else settings.serve.recommend.item,
+    )
+    item = model.item if isinstance(model, RecommenderModel) else item
+    features = [one.feature() for one in settings.features]
+    # With drawn negatives, an item alone is an anonymous click.
+    return UpdateRule.of(
+        features, labels, computed, missing, None if draws_negatives(job) else item
+    )
+
+
+def unjoined_rule(job: LoadedJob) -> UpdateRule | None:
+    """Return the test for the actions that go straight to the examples: catalog updates, and a feed's events."""
+    rule, model = update_rule(job, (REQUEST, ACTION)), job.settings.model
+    if rule is None or not (isinstance(model, RecommenderModel) and is_feed(job)):
+        return rule
+    label = event_weights(job, model)
+    users = filter(None, [label.user, label.guest])
+    return rule.with_events(label.column, users, {REQUEST, ACTION} - {model.event or ""})
 
 
 def _computed(job: LoadedJob, errors: ErrorLocations) -> tuple[ComputedColumn, ...]:

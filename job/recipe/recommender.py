@@ -1,4 +1,4 @@
-"""Validate a job of the model kind `recommender`, and add its state tables."""
+"""Validate a job of the model kind `recommender` and the selection rules of any job, and add their state."""
 
 from __future__ import annotations
 
@@ -6,8 +6,13 @@ from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from trilith.job.schema.problems import did_you_mean
+from trilith.model.features import Bucketised, Categorical, DayOfWeek, HourOfDay
+from trilith.model.labels import LabelSpec
 from trilith.model.models.recommender import RecommenderModel, Recommending
 from trilith.model.recommender.events import EventWeights
+from trilith.model.recommender.exposure import Exposure
+from trilith.model.recommender.impressions import ImpressionReader
+from trilith.model.selection import SelectionRules
 
 if TYPE_CHECKING:
     from trilith.job.schema.document import ErrorLocations
@@ -15,6 +20,8 @@ if TYPE_CHECKING:
     from trilith.model.features import FeatureLayout, FeatureSpec
     from trilith.model.model import Model
     from trilith.ps.shard_spec import ShardSpec
+
+_CONTEXT_KINDS = tuple(one.kind for one in (Categorical, Bucketised, HourOfDay, DayOfWeek))
 
 
 def check_recommender(job: LoadedJob, errors: ErrorLocations) -> None:
@@ -28,7 +35,59 @@ def check_recommender(job: LoadedJob, errors: ErrorLocations) -> None:
         errors.reject(("model", "weights"), "no event would count; give a type a weight above 0")
     if settings.serve.recommend is not None and settings.serve.recommend.item != model.item:
         errors.reject(("serve", "recommend", "item"), f"it must equal model.item, {model.item}")
+    for name, one in () if settings.join is None else settings.join.labels.items():
+        if settings.label is not None and settings.label.column == name and one.value != "occurred":
+            problem = "a recommender predicts whether an action occurs; leave value out"
+            errors.reject(("join", "labels", name, "value"), problem)
     _check_features(job, model, errors)
+
+
+def is_feed(job: LoadedJob) -> bool:
+    """Return whether the job is a recommender with a label."""
+    return isinstance(job.settings.model, RecommenderModel) and job.settings.label is not None
+
+
+def has_selection_rules(job: LoadedJob) -> bool:
+    section = job.settings.serve.recommend
+    return is_feed(job) or (section is not None and section.selection is not None)
+
+
+def selection_rules(job: LoadedJob, errors: ErrorLocations) -> SelectionRules | None:
+    """Return the job's selection rules with their user, or None if it has none. Raises JobFileError."""
+    model, section = job.settings.model, job.settings.serve.recommend
+    rules, path = (
+        None if section is None else section.selection,
+        ("serve", "recommend", "selection"),
+    )
+    if isinstance(model, RecommenderModel) and is_feed(job):
+        return replace(rules or SelectionRules(), user=model.user, repeats=model.repeats)
+    if section is None or rules is None:
+        return None
+    users = [
+        one.name
+        for one in job.settings.features
+        if one.kind == "categorical"
+        and one.name != section.item
+        and getattr(one, "attribute_of", None) is None
+        and getattr(one, "in_requests", None) is None
+    ]
+    if rules.user is None and len(users) < 2:
+        return replace(rules, user=next(iter(users), None))
+    if rules.user not in users:
+        found = f"found {rules.user}" if rules.user else "is missing"
+        allowed = ", ".join(users) or "none"
+        errors.reject(
+            (*path, "user"), f"{found}; name the feature that identifies the user: {allowed}"
+        )
+    return rules
+
+
+def impression_reader(features: FeatureSpec, model: Model) -> ImpressionReader | None:
+    """Return the reader of what the selection rules and a feed's click model need, if the job has them."""
+    if features.selection is None:
+        return None
+    clicks = model.retrieval.clicks if isinstance(model, Recommending) else None
+    return ImpressionReader(() if clicks is None else clicks.names)
 
 
 def event_weights(job: LoadedJob, model: RecommenderModel) -> EventWeights:
@@ -37,22 +96,32 @@ def event_weights(job: LoadedJob, model: RecommenderModel) -> EventWeights:
     user, item = (columns.get(name, name) for name in (model.user, model.item))
     weights = tuple((model.weights or {}).items())
     guest = columns.get(model.guest or "")
-    return EventWeights(item, user=user, guest=guest, event=model.event, weights=weights)
+    label = job.settings.label
+    click = None if label is None else LabelSpec(label.column, label.positive_if)
+    return EventWeights(
+        item, user=user, guest=guest, event=model.event, weights=weights, click=click
+    )
 
 
 def with_item_attributes(features: FeatureSpec) -> FeatureLayout:
-    """Return the layout of the features, with the attributes of the recommended items."""
+    """Return the layout of the features, with the attributes and selection rules of the recommended items."""
     own = (one for one in features.features if one.attribute_of)
     attributes = tuple(one for one in own if one.attribute_of == features.recommended)
-    return replace(features.layout, attributes=attributes) if attributes else features.layout
+    if not (attributes or features.selection):
+        return features.layout
+    return replace(features.layout, attributes=attributes, selection=features.selection)
 
 
-def with_recommender_tables(shards: tuple[ShardSpec, ...], model: Model) -> tuple[ShardSpec, ...]:
-    """Add the state tables of a recommender to the shard specs. Other models need none."""
-    if not isinstance(model, Recommending):
-        return shards
-    [counts] = (table for table in shards[0].tables if not table.is_state)
-    own = model.retrieval.state.tables({one.slot: one.ttl_s for one in counts.slots})
+def with_recommender_tables(
+    shards: tuple[ShardSpec, ...], features: FeatureSpec, model: Model
+) -> tuple[ShardSpec, ...]:
+    """Add the state tables of a recommender and of the selection rules to the shard specs."""
+    embeddings = (table for table in shards[0].tables if not table.is_state)
+    ttl_s = {one.slot: one.ttl_s for table in embeddings for one in table.slots}
+    own, exposure = [], Exposure.of(features)
+    if isinstance(model, Recommending):
+        own, exposure = model.retrieval.state.tables(ttl_s), model.retrieval.state.exposure
+    own += [] if exposure is None else exposure.tables(ttl_s)
     return tuple(replace(shard, tables=(*shard.tables, *own)) for shard in shards)
 
 
@@ -77,11 +146,18 @@ def _check_features(job: LoadedJob, model: RecommenderModel, errors: ErrorLocati
         errors.reject(("model", "guest"), "guest must be a different feature than user and item")
     for place, one in enumerate(features):
         is_id = one.name in ids.values()
-        if not is_id and getattr(one, "attribute_of", None) != model.item:
+        owner = getattr(one, "attribute_of", None)
+        if not is_id and owner != model.item and not is_feed(job):
             errors.reject(
                 ("features", place),
                 f"a recommender uses only {', '.join(ids.values())} and the item's attributes; set "
-                f"attribute_of: {model.item}, or leave {one.name} out",
+                f"attribute_of: {model.item}, add a label to use it as context, or leave {one.name} out",
+            )
+        if not is_id and owner != model.item and (owner or one.kind not in _CONTEXT_KINDS):
+            errors.reject(
+                ("features", place),
+                f"{one.name} is no attribute of {model.item}, so requests must bring it as context; leave "
+                f"attribute_of out, and use one of the kinds {', '.join(_CONTEXT_KINDS)}",
             )
         if one.name != model.item and getattr(one, "admission", None) is not None:
             reason = "in a recommender, admission applies only to items"

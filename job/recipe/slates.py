@@ -9,6 +9,7 @@ import numpy as np
 from trilith.ingest.joiner.spec import ITEM, POSITION, REQUEST
 from trilith.job.model_recipe import LEGACY_VERSION, Decision, Slates
 from trilith.job.recipe.examples import draws_negatives
+from trilith.job.recipe.recommender import is_feed
 from trilith.model.slates import DRAWN_SLATE, LEAST_MEAN_SIZE, is_in_slate, slate_keys
 
 if TYPE_CHECKING:
@@ -27,6 +28,8 @@ _LEAST_RECORDS = 16
 def decide_slates(given: RecipeInputs, missing: MissingTexts) -> Decision[Slates | None]:
     """Return the slates of a job's model. Stored statistics depend on them, so only the model's keys change them."""
     settings, own = given.job.settings, slates_of(given.job)
+    if is_feed(given.job):
+        return NO_SLATES  # it compares no items, although its batches keep each request whole
     is_new = given.version > LEGACY_VERSION
     trained = given.stored or (given.base if is_new else None)
     kept = trained.slates if trained and trained.statistics.value else None
@@ -53,7 +56,9 @@ def slates_of(job: LoadedJob) -> Decision[Slates | None]:
     """Return how the job file groups examples, whether or not the model compares them."""
     settings = job.settings
     named = settings.slate_column
-    column = named or (REQUEST if settings.join and not settings.explode else None)
+    column = named or (
+        REQUEST if (settings.join or is_feed(job)) and not settings.explode else None
+    )
     keys = tuple(filter(None, [column, DRAWN_SLATE if draws_negatives(job) else None]))
     if settings.explode:
         return Decision(Slates(None, keys), "each record lists its items", "explode")

@@ -5,7 +5,8 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
-from trilith.ingest.joiner.spec import ITEM, REQUEST, SCORE
+from trilith.ingest.joiner.spec import ITEM, POSITION, REQUEST, SCORE
+from trilith.job.recipe.recommender import has_selection_rules
 from trilith.job.schema.columns import named_columns
 from trilith.model.features import ENRICHERS
 from trilith.model.features.pair_counts import PairCounts
@@ -80,16 +81,17 @@ def tallied_columns(job: LoadedJob) -> frozenset[str] | None:
     Count-only records update count and history features before the labeled example is ready. They require
     serve.impressions, and cannot be used with statistics.mean.
     """
-    settings = job.settings
+    settings, has_rules = job.settings, has_selection_rules(job)
     if settings.join is None or settings.serve.impressions is None:
         return None
     if settings.statistics is None:
-        if not any(one.feature().is_remembered for one in settings.features):
+        if not (has_rules or any(one.feature().is_remembered for one in settings.features)):
             return None
     elif settings.statistics != "auto" and settings.statistics.mean:
         return None
     checked = () if settings.guard is None else settings.guard.columns
     slate = settings.slate_column
     names = {*named_columns(job), *checked, REQUEST, ITEM, SCORE, *([slate] if slate else [])}
+    names |= {POSITION} if has_rules else set()
     # A nested field such as a.b also needs its parent column a.
     return frozenset(name[:i] for name in names for i, sign in enumerate(f"{name}.") if sign == ".")

@@ -45,7 +45,7 @@ TRAITS: dict[str, str | tuple[str, Callable[[Any], object]]] = {
     "history feature": ("features.*", lambda one: one.get("kind") == "history"),
     "stored attribute": ("features.*", lambda one: one.get("attribute_of")),
     "attribute with ttl": ("features.*", lambda one: one.get("attribute_of") and one.get("ttl")),
-    "stateful feature": "history feature, stored attribute, statistics",
+    "stateful feature": "history feature, stored attribute, statistics, serve.recommend.selection",
     "pair counts": ("pairs", lambda one: one != "off"),
     "stacking off": ("statistics", lambda one: one != "auto" and one.get("stacking") is False),
     "Kalman": ("tables.*.optimizer", lambda one: one["kind"] == "kalman"),
@@ -93,10 +93,14 @@ REJECTED = {
         "Model.embeddings": "a bandit has no embeddings; use predict or choose",
     },
     "recommender": {
-        "label, weight": "a recommender trains on positive events alone; use model.event and model.weights instead",
-        "labels, negatives, explode, calibration": "a recommender trains on positive events alone",
-        "join, serve.impressions": "a recommender needs no log of what was shown; leave this key out, and append "
-        "events to the stream that `source` reads",
+        "weight": "a recommender weights its events by type; use model.event and model.weights instead",
+        "labels": "a recommender takes at most one label; use label instead",
+        "negatives, explode, calibration": "a recommender trains on positive events, and on one record for each "
+        "impression",
+        "regression, fake negatives": "a recommender's label is 0 or 1, with the logistic loss",
+        "join.policy: fake_negatives|two_windows": "a recommender counts clicks at once, and trains on final labels",
+        "label delay": "a recommender cannot replay delayed labels, because its choices would differ from the log's",
+        "serve.recommend.selection.user|repeats": "a recommender has this setting in its model section; set it there",
         "statistics": "a recommender keeps its own counts and histories",
         "base, dense.optimizer, serve.uncertainty, tables.*.optimizer, tables.*.initializer, train.initial_bias, "
         "features.*.table, features.*.slot, features.*.learning_rate, train.keep_adapting, "
@@ -106,15 +110,22 @@ REJECTED = {
         "slates.column, train.metrics.impression": "a recommender's metrics cover all items, not a slate",
         "train.metrics.group_by": "a recommender's metrics cannot be grouped",
         "serve.parts > 1, --parts": "a recommender needs all its state in each server; serve it without parts",
-        "serve.random_share": "a recommender serves no random slates",
         "no event time": "a recommender needs the time of each event; add event_time: {column: ...}, or "
         "{records_per_s: 1} if the records only have an order",
-        "score, --predictions": "a recommender predicts no label; get its top items with `trilith recommend`",
-        "explain": "a recommender predicts no label; `trilith recommend` gives a reason for each item",
-        "ONNX export": "a recommender predicts no label; serve it with `trilith serve`",
-        "compare or tune, backtest": "a recommender predicts no label; run `trilith train`, which reports HR@k",
+        "score, --predictions": "a recommender scores no given rows; get its top items with `trilith recommend`",
+        "explain": "a recommender scores no given rows; `trilith recommend` gives a reason for each item",
+        "ONNX export": "a recommender needs its candidate sources; serve it with `trilith serve`",
+        "compare or tune, backtest": "a recommender scores no given rows; run `trilith train`, which reports its metrics",
         "Model.predict": "a recommender scores no given rows; call recommend or similar instead",
-        "argument y": "a recommender trains on positive events and takes no labels; omit y",
+    },
+    "recommender and no label": {
+        "join, serve.impressions, serve.random_share, serve.recommend.selection": "a recommender without a label "
+        "does not know what it has shown; add label: {column: click}, or leave this key out",
+        "argument y": "this recommender trains on positive events and has no label; omit y, or pass label to Model",
+    },
+    "serve.recommend.selection": {
+        "negatives.draw": "selection rules count real impressions, not drawn negatives; use the model kind "
+        "recommender with a label, or leave one of them out",
     },
     "base": {
         "model.kind: deepfm, batch-only model": "a model on top of a base model must be logistic or fm; put "
@@ -259,7 +270,9 @@ IGNORED = {
     "recommender": {
         "serve.recommend.shortlist": "a recommender ranks all its candidates",
         "features.*.pooling": "a recommender has no embeddings to pool",
-        "features.*.transform|mean|scale": "a recommender uses numbers only in filters",
+    },
+    "recommender and no label": {
+        "features.*.transform|mean|scale": "a recommender without a label uses numbers only in filters",
     },
     "model.kind: logistic": {
         "random initializer, tables.*.optimizer.interaction": "logistic regression has no embedding vectors",

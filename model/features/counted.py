@@ -42,29 +42,34 @@ class CountingEnricher(Enricher):
         return {self.column: pack(self.within(batch.dense))}
 
     def read_logged(self, rows: InputRows, out: F32) -> None:
-        """Copy the values in the rows' packed columns to `out` (float32[n, k]), and reject invalid rows.
-
-        Another model may have logged other statistics, of which those that both models use are copied.
-        """
-        for name in rows.names:
-            members = members_of(name)
-            if not members or {*members}.isdisjoint(self.names) or not rows.says(name):
-                continue
-            column = rows.column(SUBJECT, name)
-            values, is_valid = unpack(column, len(members))
-            is_bad = ~is_valid & ~nulls(column)
-            if np.isinf(values).any():
-                is_bad[is_valid] = np.isinf(values).any(axis=1)
-            if is_bad.any():
-                rows.reject(is_bad, SUBJECT, name, "lacks a finite number for some statistic")
-            if name == self.column:
-                out[is_valid] = values
-            else:
-                own = [at for at, one in enumerate(self.names) if one in members]
-                theirs = [members.index(self.names[at]) for at in own]
-                out[np.flatnonzero(is_valid)[:, None], own] = values[:, theirs]
+        """Copy the logged statistics to `out` (float32[n, k]), and reject invalid rows."""
+        read_packed(rows, self.names, out)
 
     def as_served(self, batch: Batch, rows: InputRows) -> Batch:
         """Return the batch unchanged, because feature extraction already read the logged statistics."""
         del rows
         return batch
+
+
+def read_packed(rows: InputRows, names: tuple[str, ...], out: F32) -> None:
+    """Copy the values with these names from the rows' packed columns to `out`, and reject invalid rows.
+
+    Another model may have logged other values, of which those that both models use are copied.
+    """
+    for name in rows.names:
+        members = members_of(name)
+        if not members or {*members}.isdisjoint(names) or not rows.says(name):
+            continue
+        column = rows.column(SUBJECT, name)
+        values, is_valid = unpack(column, len(members))
+        is_bad = ~is_valid & ~nulls(column)
+        if np.isinf(values).any():
+            is_bad[is_valid] = np.isinf(values).any(axis=1)
+        if is_bad.any():
+            rows.reject(is_bad, SUBJECT, name, "lacks a finite number for some statistic")
+        if members == names:
+            out[is_valid] = values
+        else:
+            own = [at for at, one in enumerate(names) if one in members]
+            theirs = [members.index(names[at]) for at in own]
+            out[np.flatnonzero(is_valid)[:, None], own] = values[:, theirs]

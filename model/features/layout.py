@@ -11,6 +11,7 @@ if TYPE_CHECKING:
     from collections.abc import Mapping
 
     from trilith.model.features.feature import AnyPooling, Feature
+    from trilith.model.selection import SelectionRules
     from trilith.ps.dense import Parts
 
 
@@ -38,7 +39,7 @@ class FeatureLayout:
     counted: The number of statistics, which come last among the dense inputs.
     paired: The number of inputs from pair counts, which precede the statistics.
     vectors: The names of the vector features, which span several dense inputs.
-    attributes: The features that are stored for each recommended item.
+    attributes: The features that are stored for each recommended item. selection: Its selection rules, if any.
     """
 
     fields: tuple[FidField, ...]
@@ -49,6 +50,7 @@ class FeatureLayout:
     attributes: tuple[Feature, ...] = field(default=(), compare=False, repr=False)
     standardised: tuple[str, ...] = ()
     paired: int = 0
+    selection: SelectionRules | None = field(default=None, compare=False, repr=False)
 
     @cached_property
     def field_names(self) -> tuple[str, ...]:

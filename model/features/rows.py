@@ -173,4 +173,5 @@ _SUBJECTS = {
     "check": "check:",
     "computed": "computed:",
     "statistics": "statistics:",
+    "selection": "selection:",
 }

@@ -34,6 +34,7 @@ if TYPE_CHECKING:
     from trilith.model.computed import ComputedColumn
     from trilith.model.features.feature import Feature
     from trilith.model.features.rows import Rejection
+    from trilith.model.selection import SelectionRules
     from trilith.ps.features import Features
 
 # Part of every fingerprint. Increment it if the same specification starts to produce different fids.
@@ -77,6 +78,8 @@ class FeatureSpec:
     drawn: tuple[int, int] | None = None
     # The columns that identify a record's slate; the first with a value counts. Empty: each record is a slate.
     slate_columns: tuple[str, ...] = ()
+    # The selection rules of the recommendations, if any, with their `user` and `repeats` resolved.
+    selection: SelectionRules | None = None
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "features", tuple(self.features))

@@ -32,9 +32,14 @@ class Recommending(Counting):
         self.retrieval = Retrieval(options.state(layout))
 
     def dense_shapes(self) -> Mapping[str, DenseShape]:
+        from trilith.model.recommender.clicks import CLICKS
         from trilith.model.recommender.ranker import RANKER
 
-        return {RANKER: self.retrieval.ranker.dense_shape(self.options.seed)}
+        shapes, clicks = (
+            {RANKER: self.retrieval.ranker.dense_shape(self.options.seed)},
+            self.retrieval.clicks,
+        )
+        return shapes if clicks is None else shapes | {CLICKS: clicks.dense_shape()}
 
 
 @section
@@ -42,7 +47,8 @@ class RecommenderModel(ModelOptions):
     """Top-k recommendations from positive events alone, such as views or purchases. The job needs no label.
 
     Candidates come from co-occurrence, popularity, the user's own items and the items' attributes, and
-    a small network ranks them.
+    a small network ranks them. With a `label`, the job is a feed: it also trains on its impressions, ranks
+    by the probability of a click, and explores (docs/guides/feeds.md).
     """
 
     is_linear = True
@@ -102,21 +108,31 @@ class RecommenderModel(ModelOptions):
     def state(self, layout: FeatureLayout) -> RecommenderState:
         """Return the description of the model's state tables."""
         from trilith.model.features.attributes import attribute_key_of
+        from trilith.model.recommender.exposure import Exposure
         from trilith.model.recommender.tables import ItemAttribute, RecommenderState
 
         slots = {field.name: field.slot for field in layout.fields}
         sizes = self.neighbors, self.history
         spans = {name: (own.start, own.stop) for name, own in layout.spans.items()}
-        attributes = tuple(
-            ItemAttribute(
+        attributes, numbers = [], []
+        for one in layout.attributes:
+            found = ItemAttribute(
                 one.name, int(attribute_key_of(one)[1]), one.has_many, spans.get(one.name)
             )
-            for one in layout.attributes
-            if one.name in slots or one.is_vector
-        )
+            (attributes if one.name in slots or one.is_vector else numbers).append(found)
         ids, guest = (slots[self.user], slots[self.item]), slots.get(self.guest or "")
         hides = any(one < 0 for one in (self.weights or {}).values())
-        return RecommenderState(*ids, self.repeats, *sizes, guest, attributes, hides)
+        state = RecommenderState(*ids, self.repeats, *sizes, guest, tuple(attributes), hides)
+        if layout.selection is None:
+            return state
+        users = ids[:1] if guest is None else (ids[0], guest)
+        described = {self.user, self.item, self.guest, *(one.name for one in attributes)}
+        return replace(
+            state,
+            exposure=Exposure(layout.selection, ids[1], users, keeps_clicks=False),
+            contexts=tuple(name for name in slots if name not in described),
+            numbers=tuple(numbers),
+        )
 
     def _built(self, layout: FeatureLayout, heads: Sequence[str]) -> Model:
         del heads

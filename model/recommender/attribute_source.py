@@ -52,6 +52,8 @@ class SharedAttributes(ValueSource):
     The overlap of two items is the cosine of their sets of values. The inputs average it over the history.
     """
 
+    name = "attributes"
+
     def __init__(self, state: RecommenderState) -> None:
         super().__init__(state)
         self._attributes = [one for one in state.attributes if one.span is None]
@@ -64,8 +66,8 @@ class SharedAttributes(ValueSource):
     def updates(self, events: Events, pull: Pull) -> Mapping[str, StateUpdate]:
         values = []
         for one in self._attributes:
-            own = _known(events.batch.columns[one.name].take(events.latest))
-            values.append((one, _owners(own), identities(own.fids)))
+            own = known_values(events.batch.columns[one.name].take(events.latest))
+            values.append((one, owners_of(own), identities(own.fids)))
         return self._entries(events, values, pull)
 
     def propose(
@@ -78,7 +80,7 @@ class SharedAttributes(ValueSource):
         for one, stored in zip(self._attributes, self._stored(items, pull), strict=True):
             values, numbers = np.unique(identities(stored.fids), return_inverse=True)
             own = FidColumn(numbers.view(np.uint64), stored.offsets).take(places)
-            at = _owners(own)
+            at = owners_of(own)
             pairs = owners[at] * len(values) + own.fids.view(np.int64)
             cells, first, groups = np.unique(pairs, return_index=True, return_inverse=True)
             added = weights[:, owners[at], ages[at]] / np.sqrt(own.lengths[at])
@@ -104,7 +106,7 @@ class SharedAttributes(ValueSource):
             numbers = _found(own.values, identities(stored.fids))
             known = FidColumn(numbers.view(np.uint64), stored.offsets).only(numbers >= 0)
             values = known.take(listed.places)
-            at = _owners(values)
+            at = owners_of(values)
             pairs = listed.requests[at] * len(own.values) + values.fids.view(np.int64)
             groups = _found(own.cells, pairs)
             at, groups = at[groups >= 0], groups[groups >= 0]
@@ -118,30 +120,34 @@ class SharedAttributes(ValueSource):
 
     def _stored(self, items: I64, pull: Pull) -> list[FidColumn]:
         """Return the distinct stored values of some items, for each attribute."""
-        return [self._values(one, items, pull) for one in self._attributes]
-
-    def _values(self, attribute: ItemAttribute, items: I64, pull: Pull) -> FidColumn:
-        table = AttributeLists.table if attribute.has_many else Attributes.table
-        rows = pull({table: self.state.item_fids(items ^ attribute.salt)})[table]
-        if attribute.has_many:
-            return _known(stored_lists(rows, np.uint64(0)))
-        ticks, low, high = rows.view(np.uint32)[:, :3].astype(np.uint64).T
-        return FidColumn(high << np.uint64(24) | low, np.arange(len(rows) + 1)).only(ticks > 0)
+        return [stored_values(self.state, one, items, pull) for one in self._attributes]
 
 
-def _known(column: FidColumn) -> FidColumn:
+def stored_values(
+    state: RecommenderState, attribute: ItemAttribute, items: I64, pull: Pull
+) -> FidColumn:
+    """Return the distinct stored values of one attribute of some items."""
+    table = AttributeLists.table if attribute.has_many else Attributes.table
+    rows = pull({table: state.item_fids(items ^ attribute.salt)})[table]
+    if attribute.has_many:
+        return known_values(stored_lists(rows, np.uint64(0)))
+    ticks, low, high = rows.view(np.uint32)[:, :3].astype(np.uint64).T
+    return FidColumn(high << np.uint64(24) | low, np.arange(len(rows) + 1)).only(ticks > 0)
+
+
+def known_values(column: FidColumn) -> FidColumn:
     """Return a column as lists without missing or repeated values."""
     if column.offsets is None:
         column = FidColumn(column.fids, np.arange(len(column.fids) + 1))
         return column.only(~is_missing(column.fids))
-    owners = _owners(column)
+    owners = owners_of(column)
     fids = column.fids[np.lexsort((column.fids, owners))]
     is_kept = ~is_missing(fids)
     is_kept[1:] &= (fids[1:] != fids[:-1]) | (owners[1:] != owners[:-1])
     return FidColumn(fids, column.offsets).only(is_kept)
 
 
-def _owners(column: FidColumn) -> I64:
+def owners_of(column: FidColumn) -> I64:
     """Return the example of each of a column's values."""
     lengths = column.lengths
     return np.repeat(np.arange(len(lengths)), lengths)

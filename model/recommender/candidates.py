@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any, ClassVar, NamedTuple
 
 import numpy as np
 
+from trilith.model.fids import IDENTITY_BITS
 from trilith.model.recommender.kernels.candidates import add_candidates
 
 if TYPE_CHECKING:
@@ -16,6 +17,7 @@ if TYPE_CHECKING:
     from trilith.base.arrays import F32, F64, I64
     from trilith.model.batch import Batch
     from trilith.model.features.enricher import Pull
+    from trilith.model.recommender.exposure import Outcomes
     from trilith.model.recommender.requests import Requests
     from trilith.model.recommender.tables import RecommenderState
     from trilith.ps.messages import StateUpdate
@@ -74,6 +76,7 @@ class Listed:
     offsets: Where each request's candidates begin, int64[r + 1].
     distinct, places: The distinct identities, and each candidate's index among them.
     counts: The distinct items' rows of the @items table. totals: The row of all items.
+    outcomes: In a feed, the distinct items' views and clicks, followed by those of all items.
     """
 
     items: I64
@@ -84,6 +87,23 @@ class Listed:
     places: I64
     counts: F64
     totals: F64
+    outcomes: Outcomes | None = None
+
+    def find(self, requests: I64, items: I64) -> tuple[I64, I64]:
+        """Return the indices of the items that are candidates of their requests, and those of the candidates."""
+        return matches(
+            self.requests << IDENTITY_BITS | self.items, requests << IDENTITY_BITS | items
+        )
+
+
+def matches(keys: I64, wanted: I64) -> tuple[I64, I64]:
+    """Return the indices of the wanted numbers that are among the keys, and the indices of those keys."""
+    if not len(keys):
+        return keys, keys
+    order = np.argsort(keys)
+    at = order.take(np.searchsorted(keys[order], wanted), mode="clip")
+    found = np.flatnonzero(keys[at] == wanted)
+    return found, at[found]
 
 
 class Input(NamedTuple):
@@ -97,6 +117,13 @@ class Input(NamedTuple):
     middle: float
     scale: float
     is_optional: bool = False
+
+
+class ClickInput(NamedTuple):
+    """An input of a feed's click model, with its weight in the log odds before any training."""
+
+    name: str
+    weight: float = 0.0
 
 
 class Support(NamedTuple):
@@ -115,13 +142,16 @@ class Support(NamedTuple):
 class CandidateSource(ABC):
     """A source of candidates and of ranker inputs. List a new subclass in model.recommender.sources.SOURCES.
 
-    inputs: What the source tells the ranker about every candidate, whichever source proposed it. A source
-        without inputs has nothing to do in its job, and is left out.
+    inputs: What the source tells the ranker about every candidate, whichever source proposed it. A feed's click
+        model reads them too, and also `click_inputs`. A source has one of the two, or else is left out of its job.
+    name: The value by which impressions credit the source.
     reason: The reason for an item that this source supports most. {} stands for the item that led to it.
     relates_items: Whether the source finds items that are like the user's, as `similar` needs.
     """
 
     inputs: tuple[Input, ...]
+    click_inputs: tuple[ClickInput, ...] = ()
+    name: ClassVar[str]
     reason: ClassVar[str]
     relates_items: ClassVar[bool] = False
 
@@ -143,4 +173,4 @@ class CandidateSource(ABC):
 
     @abstractmethod
     def describe(self, requests: Requests, listed: Listed, proposed: Any, out: F32) -> Support:
-        """Write the values of `inputs` for all candidates to `out`, float32[len(inputs), n]."""
+        """Write the values of the source's inputs for all candidates to `out`, float32[inputs, n]."""

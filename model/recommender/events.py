@@ -10,6 +10,7 @@ import pyarrow as pa
 
 from trilith.model.fids import MISSING_IDENTITY, column_fids
 from trilith.model.labels import LabelSpec
+from trilith.model.recommender.impressions import POSITION_COLUMN
 
 if TYPE_CHECKING:
     from trilith.base.arrays import F32, U64, Bool
@@ -24,12 +25,14 @@ class EventWeights(LabelSpec):
 
     column, user, guest: The columns of the item, of the user and of the guest, if any.
     event, weights: The column with the event's type, if any, and the weight of each type.
+    click: A feed's label. A record that has one is an impression, whose weight is its label.
     """
 
     user: str = ""
     guest: str | None = None
     event: str | None = None
     weights: tuple[tuple[str, float], ...] = ()
+    click: LabelSpec | None = None
 
     @property
     def columns(self) -> tuple[str, ...]:
@@ -43,15 +46,42 @@ class EventWeights(LabelSpec):
         has_user: Bool = _ids(rows, self.user) != MISSING_IDENTITY
         if self.guest is not None:
             has_user |= _ids(rows, self.guest) != MISSING_IDENTITY
+        clicks = self.clicks(rows)
+        is_event = np.isnan(clicks)
+        has_user &= is_event
+        others = np.where(is_event, np.float32(0), clicks)
         if self.event is None:
-            return has_user.astype(np.float32)
+            return np.where(has_user, np.float32(1), others)
         names = pa.array([name for name, _ in self.weights], pa.string())
         is_type = _ids(rows, self.event)[:, None] == column_fids(np.uint64(0), names, rows.missing)
         problem = "has a value that is not in model.weights"
         rows.reject(has_user & ~is_type.any(axis=1), _SUBJECT, self.event, problem)
         weights = np.array([weight for _, weight in self.weights], np.float32)
-        found: F32 = np.where(has_user, weights[is_type.argmax(axis=1)], np.float32(0))
+        found: F32 = np.where(has_user, weights[is_type.argmax(axis=1)], others)
         return found
+
+    def clicks(self, rows: InputRows) -> F32:
+        """Return the labels of a feed's impressions as float32[n], with NaN for all other records."""
+        found = np.full(rows.size, np.nan, np.float32)
+        if self.click is None:
+            return found
+        column = self.click.column
+        has_label = _has_value(rows, column)
+        # Without this check, the impressions of a misspelled label would all count as positive events.
+        problem = f"is missing, but the record has a {POSITION_COLUMN}"
+        rows.reject(_has_value(rows, POSITION_COLUMN) & ~has_label, "label", column, problem)
+        if has_label.any():
+            aside = rows.aside()
+            found[has_label] = self.click.extract(aside)[has_label]
+            rows.rejections |= {at: one for at, one in aside.rejections.items() if has_label[at]}
+        return found
+
+
+def _has_value(rows: InputRows, column: str) -> Bool:
+    if not rows.says(column):
+        return np.zeros(rows.size, np.bool_)
+    found: Bool = _ids(rows, column) != MISSING_IDENTITY
+    return found
 
 
 def _ids(rows: InputRows, column: str) -> U64:

@@ -21,6 +21,8 @@ class Requests:
     users: Their feature IDs, uint64[r]. now_s: The time of each request, float64[r].
     items: Identities, int64[r, h], padded with -1. times_s, counts and weights have the same shape.
     events: The number of all events of each user, which may have more items than the history holds.
+    viewed, contexts, seeds: Only in a feed: the items that the users were shown, the feature IDs of each request's
+        context (uint64[r, any]), and the seeds of its random draws (uint64[r]).
     """
 
     users: U64
@@ -30,6 +32,9 @@ class Requests:
     counts: I64
     weights: F32
     events: I64
+    viewed: Requests | None = None
+    contexts: U64 | None = None
+    seeds: U64 | None = None
 
     @classmethod
     def of(cls, users: U64, now_s: F64, histories: F32) -> Self:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from typing import TYPE_CHECKING, NamedTuple
 
 import numpy as np
@@ -9,10 +10,20 @@ import numpy as np
 from trilith.model.fids import IDENTITY_MASK
 from trilith.model.lookup import LookupBuilder
 from trilith.model.recommender.candidates import Listed, Pool
+from trilith.model.recommender.clicks import ClickModel
+from trilith.model.recommender.exposure import OUTCOMES, VIEWS, Outcomes, viewed_by
 from trilith.model.recommender.kernels.merges import FIRST
 from trilith.model.recommender.ranker import Ranker
 from trilith.model.recommender.sources import SOURCES
-from trilith.model.recommender.tables import HALF_LIVES_S, ITEMS, SEEN, doubles, hiding_ids
+from trilith.model.recommender.tables import (
+    HALF_LIVES_S,
+    ITEMS,
+    SEEN,
+    doubles,
+    hiding_ids,
+    joined_histories,
+    pair_identities,
+)
 
 if TYPE_CHECKING:
     from trilith.base.arrays import F32, I64, U64, Bool
@@ -23,11 +34,16 @@ if TYPE_CHECKING:
 
 
 class Retrieved(NamedTuple):
-    """The candidates of some requests, with the ranker's scaled inputs `x` and each source's support."""
+    """The candidates of some requests, with the ranker's scaled inputs `x` and each source's support.
+
+    feed_x, related: In a feed, the inputs of all sources, of which `x` is a view, and ClickModel.related().
+    """
 
     listed: Listed
     x: F32
     supports: list[Support]
+    feed_x: F32
+    related: F32
 
     @property
     def popularity(self) -> F32:
@@ -40,16 +56,50 @@ class Retrieval:
 
     def __init__(self, state: RecommenderState) -> None:
         self.state = state
-        self.sources = [one for source in SOURCES if (one := source(state)).inputs]
+        self.sources = [
+            one for source in SOURCES if (one := source(state)).inputs or one.click_inputs
+        ]
         inputs = [one for source in self.sources for one in source.inputs]
         self.ranker = Ranker(inputs)
-        self._bounds = np.cumsum([1, *(len(source.inputs) for source in self.sources)]).tolist()
+        self.clicks = None if state.exposure is None else ClickModel(self.sources)
+        # The rows of the ranker's inputs come first.
+        self._ranked = 1 + len(inputs)
+        ranked = np.cumsum([1, *(len(one.inputs) for one in self.sources)]).tolist()
+        others = np.cumsum(
+            [self._ranked, *(len(one.click_inputs) for one in self.sources)]
+        ).tolist()
+        self._width = others[-1]
+        self._rows = [
+            slice(*(ranked if one.inputs else others)[at : at + 2])
+            for at, one in enumerate(self.sources)
+        ]
         self._lookups = LookupBuilder({})
         self._all = state.named_key("all")
 
     def events(self, pull: Pull) -> float:
         """Return the total weight of all events so far."""
         return float(doubles(pull({ITEMS: self._all})[ITEMS])[0, -1])
+
+    def in_feed(
+        self,
+        requests: Requests,
+        contexts: U64,
+        pull: Pull,
+        seeds: U64 | None = None,
+        guests: U64 | None = None,
+    ) -> Requests:
+        """Return the requests with what the sources of a feed need, if this is one.
+
+        seeds: By default, they follow from the users and times. guests: More IDs of the only request's user.
+        """
+        if self.clicks is None:
+            return requests
+        users = requests.users
+        rows = pull({VIEWS: users if guests is None else np.append(users, guests)})[VIEWS]
+        viewed = viewed_by(users, rows if guests is None else joined_histories(rows))
+        if seeds is None:
+            seeds = pair_identities(users, requests.now_s.astype(np.int64))
+        return replace(requests, viewed=viewed, contexts=contexts, seeds=seeds)
 
     def retrieve(
         self,
@@ -75,15 +125,20 @@ class Retrieval:
             pool.add(extra, extra.shape[1])
         proposed = [source.propose(requests, k, pool, pull) for source in self.sources]
         listed = self._listed(requests, pool, pull, include_had=include_had)
-        x = np.empty((self._bounds[-1], len(listed.items)), np.float32)
+        x = np.empty((self._width, len(listed.items)), np.float32)
         supports = [
-            source.describe(requests, listed, own, x[begin:end])
-            for source, own, begin, end in zip(
-                self.sources, proposed, self._bounds, self._bounds[1:], strict=False
-            )
+            source.describe(requests, listed, own, x[rows])
+            for source, own, rows in zip(self.sources, proposed, self._rows, strict=True)
         ]
-        self.ranker.scale(x)
-        return Retrieved(listed, x, supports)
+        ranked = x[: self._ranked]
+        related = ranked[0] if self.clicks is None else self.clicks.related(ranked[1:])
+        self.ranker.scale(ranked)
+        return Retrieved(listed, ranked, supports, x, related)
+
+    def click_inputs(self, found: Retrieved, next_event: F32) -> F32:
+        """Return the click model's inputs for the candidates of a feed, given the ranker's scores."""
+        assert self.clicks is not None  # noqa: S101  # the caller has a feed
+        return self.clicks.inputs(found.listed, found.feed_x, found.related, next_event)
 
     def are_hidden(self, users: U64, items: I64, pull: Pull) -> Bool:
         """Return whether each item was hidden by its user, or by the only given user. Needs `state.hides`."""
@@ -99,6 +154,8 @@ class Retrieval:
         )
         fids, places = self._lookups.unique(self.state.item_fids(items))
         wanted = {ITEMS: np.append(fids, self._all)}
+        if (exposure := self.state.exposure) is not None:
+            wanted[OUTCOMES] = np.append(fids, exposure.totals[0])
         doubtful = cells[:0]
         if not (include_had or self.state.repeats) and (has_more := requests.forgotten > 0).any():
             doubtful = np.flatnonzero(has_more[owners])
@@ -114,4 +171,7 @@ class Retrieval:
             items, owners, cells, places = (one[is_kept] for one in (items, owners, cells, places))
         offsets = np.searchsorted(owners, np.arange(len(requests) + 1))
         distinct = (fids & np.uint64(IDENTITY_MASK)).astype(np.int64)
-        return Listed(items, owners, cells, offsets, distinct, places, counts[:-1], counts[-1])
+        outcomes = None if exposure is None else Outcomes.of(pulled[OUTCOMES])
+        return Listed(
+            items, owners, cells, offsets, distinct, places, counts[:-1], counts[-1], outcomes
+        )

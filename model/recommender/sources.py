@@ -9,6 +9,7 @@ import numpy as np
 
 from trilith.model.recommender.attribute_source import SharedAttributes
 from trilith.model.recommender.candidates import CandidateSource, Input, Support
+from trilith.model.recommender.feed_sources import Affinities, IgnoredViews, NewItems, Promising
 from trilith.model.recommender.kernels.candidates import (
     LARGEST,
     SUMS,
@@ -77,7 +78,7 @@ class Popular(CandidateSource):
         Input("age", 60, 18, 4),
         Input("time since the last event", 1, 13, 4),
     )
-    reason = "popular"
+    name, reason = "popular", "popular"
     _LIMIT = 50
 
     def __init__(self, state: RecommenderState) -> None:
@@ -128,7 +129,7 @@ class OwnItems(CandidateSource):
         Input("pause before", 1, 8, 6),
         Input("events", 1, 4, 2),
     )
-    reason = "seen before"
+    name, reason = "own items", "seen before"
 
     def most(self, requests: Requests, k: int) -> int:
         del k
@@ -175,7 +176,7 @@ class Neighbors(CandidateSource):
         Input("lists", 1, 1, 1),
         Input("evidence of the last item", 1, 4, 3),
     )
-    reason = "after {}"
+    name, reason = "neighbors", "after {}"
     relates_items = True
     _LATEST_ITEMS, _LIMIT = 20, 128
 
@@ -241,5 +242,9 @@ SOURCES: tuple[type[CandidateSource], ...] = (
     OwnItems,
     SharedAttributes,
     NearVectors,
+    Promising,
+    NewItems,
+    IgnoredViews,
+    Affinities,
     Neighbors,
 )

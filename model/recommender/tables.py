@@ -6,6 +6,10 @@
 @items       an item's decayed counts, and one row with the counts of all items
 @best        short lists of the items with the highest scores, such as the most popular ones
 
+A feed also has the tables of model.recommender.exposure, and:
+
+@promising   short lists of the items with the highest click rates
+
 With model.guest, guests have rows in @users and @seen too, and there are two more tables:
 
 @trails      one row for each event of a guest, because the rows of @seen cannot be listed
@@ -34,10 +38,12 @@ if TYPE_CHECKING:
     from collections.abc import Mapping
 
     from trilith.base.arrays import F32, F64, I64, U64
+    from trilith.model.batch import Batch
+    from trilith.model.recommender.exposure import Exposure
     from trilith.ps.table.spec import TableSpec
 
 USERS, SEEN, NEIGHBORS, ITEMS, BEST = "@users", "@seen", "@neighbors", "@items", "@best"
-TRAILS, LOGINS = "@trails", "@logins"
+TRAILS, LOGINS, PROMISING = "@trails", "@logins", "@promising"
 _DAY_S = 86_400.0
 HALF_LIVES_S = np.array([600.0, 7_200.0, _DAY_S, 14 * _DAY_S, np.inf])
 BEST_ITEMS = 128
@@ -115,10 +121,19 @@ class KeepBest(EntryRule):
     """Keeps the items with the highest scores, and each item's highest score."""
 
     name, entry_width = "keep best", 4
+    may_fall = False
 
     def add(self, rows: F32, places: I64, entries: F32) -> None:
         flat, width = doubles(rows).reshape(-1), rows.shape[1] // 2
-        merges.keep_best(flat, width, places, doubles(entries).reshape(-1))
+        merges.keep_best(flat, width, places, doubles(entries).reshape(-1), int(self.may_fall))
+
+
+@dataclass(frozen=True)
+class KeepBestLatest(KeepBest):
+    """Keeps the items with the highest scores, and each item's latest score."""
+
+    name = "keep best by latest score"
+    may_fall = True
 
 
 class ItemAttribute(NamedTuple):
@@ -144,6 +159,8 @@ class RecommenderState:
 
     neighbors, history: The entries of a list of neighbors, and of a user's history.
     hides: Whether some type of event hides its item from its user.
+    exposure, contexts, numbers: Only a feed has them: its log of views, and the names of its context features and
+        its numeric attributes, which only the click model reads.
     """
 
     user_slot: int
@@ -154,6 +171,9 @@ class RecommenderState:
     guest_slot: int | None = None
     attributes: tuple[ItemAttribute, ...] = ()
     hides: bool = False
+    exposure: Exposure | None = None
+    contexts: tuple[str, ...] = ()
+    numbers: tuple[ItemAttribute, ...] = ()
 
     @property
     def history_width(self) -> int:
@@ -167,6 +187,7 @@ class RecommenderState:
         of_guests = [state_table(LOGINS, 2 + self.history_width, Overwrite(), guests)]
         has_seen = self.hides or not self.repeats
         of_guests += [state_table(TRAILS, 2, Overwrite(), guests)] if has_seen else []
+        promising = state_table(PROMISING, 4 * BEST_ITEMS, KeepBestLatest(), items)
         history_rule = MoveHistories() if guests else AddToHistory()
         return [
             state_table(USERS, self.history_width, history_rule, users),
@@ -175,7 +196,13 @@ class RecommenderState:
             state_table(NEIGHBORS, merges.LIST_HEAD + 3 * self.neighbors, AddNeighbors(), items),
             state_table(ITEMS, 2 * (merges.COUNTS + len(HALF_LIVES_S)), AddDecayed(), items),
             state_table(BEST, 4 * BEST_ITEMS, KeepBest(), items),
+            *([promising] if self.exposure else []),
         ]
+
+    def contexts_in(self, batch: Batch) -> U64:
+        """Return the feature IDs of each example's context, as uint64[n, len(contexts)]."""
+        columns = [batch.columns[name].fids for name in self.contexts]
+        return np.array(columns, np.uint64).reshape(len(columns), batch.size).T
 
     def item_fids(self, identities: I64) -> U64:
         return identities.astype(np.uint64) | np.uint64(self.item_slot << IDENTITY_BITS)

@@ -29,6 +29,8 @@ from trilith.ps.merge_rules import words_of
 from trilith.ps.messages import StateUpdate
 
 if TYPE_CHECKING:
+    from collections.abc import Mapping
+
     from trilith.base.arrays import F32, I64, U64, Bool
     from trilith.model.batch import Batch
     from trilith.model.features.enricher import Pull
@@ -76,11 +78,7 @@ def changes_of(
     keys = np.append(items, state.named_key("all").repeat(len(items)))
     updates = {ITEMS: StateUpdate(keys, np.concatenate([counted, counted]))}
     events = Events(batch, distinct, places, doubles(pulled[ITEMS]))
-    for source in retrieval.sources:
-        for table, new in source.updates(events, pull).items():
-            before = updates.get(table, StateUpdate(new.fids[:0], new.rows[:0]))
-            fids = np.append(before.fids, new.fids)
-            updates[table] = StateUpdate(fids, np.concatenate([before.rows, new.rows]))
+    updates = joined_updates(updates, *(one.updates(events, pull) for one in retrieval.sources))
 
     seconds = batch.event_ts_us[rows] // _US
     updates |= _logged(state, users[rows], identities[rows], seconds, weights[rows])
@@ -96,6 +94,17 @@ def changes_of(
     requests = Requests.of(users[first], times_s[first], earlier[in_time])
     is_had = (requests.had(repeats=state.repeats) == identities[first, None]).any(axis=1)
     return Changes(updates, requests, first, identities[first], ~(is_had | is_cut[in_time]), weight)
+
+
+def joined_updates(*several: Mapping[str, StateUpdate]) -> dict[str, StateUpdate]:
+    """Concatenate the entries that several updates have for each table."""
+    found: dict[str, StateUpdate] = {}
+    for table, new in (one for updates in several for one in updates.items()):
+        if (before := found.get(table)) is None:
+            found[table] = new
+        else:
+            found[table] = StateUpdate(*map(np.concatenate, zip(before, new, strict=True)))
+    return found
 
 
 def hidden_in(

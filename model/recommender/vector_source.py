@@ -40,6 +40,8 @@ _HASHES, _DIRECTIONS = 3, 32
 class NearVectors(ValueSource):
     """The items whose vectors are near those of the user's items. The inputs are 1 minus a cosine similarity."""
 
+    name = "vectors"
+
     def __init__(self, state: RecommenderState) -> None:
         super().__init__(state)
         self.attributes = [one for one in state.attributes if one.span is not None]

@@ -14,10 +14,10 @@ from trilith.model.features.history import History
 from trilith.model.fids import missing_fid, slot_prefix
 from trilith.model.retrieval_logs import HadItems
 from trilith.serving.predict.predictor import Predictor
+from trilith.serving.recommend.embedded import shortlist_size
 from trilith.serving.recommend.factors import Factoriser
 from trilith.serving.recommend.filters import availability, passes
 from trilith.serving.recommend.keeper import are_items
-from trilith.serving.recommend.recommender import shortlist_size
 from trilith.serving.replica.freshness import ModelVersion, ShardVersion
 from trilith.serving.replica.served_blocks import replica_of
 from trilith.serving.replica.weights import ModelWeights

@@ -5,10 +5,11 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from trilith.serving import predict_pb2 as pb
-from trilith.serving.errors import BadRequestError
+from trilith.serving.errors import BadRequestError, FeatureValueError
 from trilith.serving.predict.query import read_query
 
 if TYPE_CHECKING:
+    from trilith.model.features import FeatureSpec
     from trilith.serving.predict.query import Query, QueryRules
 
 
@@ -33,3 +34,14 @@ def context_of(request: pb.RecommendRequest, rules: QueryRules, now_us: int) -> 
         ignore_unknown_features=request.ignore_unknown_features,
     )
     return read_query(requested, rules, now_us)
+
+
+def check_context(request: pb.RecommendRequest, spec: FeatureSpec) -> None:
+    """Raise FeatureValueError if the context describes an item. Its impressions would store that as a fact."""
+    for one in spec.features:
+        if spec.recommended in (one.name, one.attribute_of):
+            for column in (column for column in one.columns if column in request.context):
+                raise FeatureValueError(
+                    column,
+                    "this feature describes the item to recommend; remove it from the request's context",
+                )

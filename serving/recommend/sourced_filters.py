@@ -50,7 +50,7 @@ class FilteredItems:
         factors = [(scores * _TINY).astype(np.float32)[:, None]]
         if self._vectors is not None:
             factors += self._vectors.vectors(identities(fids), self._predictor.pull)
-        return ItemFactors(np.hstack(factors), self._attributes(fids))
+        return ItemFactors(np.hstack(factors), self.attributes(fids))
 
     def nearest(self, requests: Requests, k: int, filters: Sequence[AttributeFilter]) -> I64:
         """Return the identities of the items that pass the filters and are nearest to a request's history."""
@@ -65,7 +65,7 @@ class FilteredItems:
     def pass_filters(self, fids: U64, filters: Sequence[AttributeFilter]) -> Bool:
         """Return a mask of the items whose newest attributes pass the filters."""
         every = np.ones(len(fids), np.bool_)
-        return passes(filters, self._attributes(fids), every) if filters and len(fids) else every
+        return passes(filters, self.attributes(fids), every) if filters and len(fids) else every
 
     def scan(self, count: int, filters: Sequence[AttributeFilter]) -> I64:
         """Return the identities of up to `count` of the catalog's most popular items that pass the filters."""
@@ -74,5 +74,6 @@ class FilteredItems:
         allowed = passes(filters, items.attributes, items.is_there)
         return identities(items.fids[items.best(np.empty(0, np.float32), count, allowed)])
 
-    def _attributes(self, fids: U64) -> Mapping[str, F64]:
+    def attributes(self, fids: U64) -> Mapping[str, F64]:
+        """Return the newest attributes of some items."""
         return attributes_in(self._predictor, items_batch(self._predictor, fids, self._unknown))

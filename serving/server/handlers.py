@@ -25,8 +25,8 @@ from trilith.serving.predict.fast_path import FastPathReader
 from trilith.serving.predict.inputs import TYPES
 from trilith.serving.predict.query import read_query, rules_of
 from trilith.serving.prediction import ResponseWriter, explain_response_of, version_message
+from trilith.serving.recommend.recommender import recommender_of
 from trilith.serving.recommend.request_rules import context_of
-from trilith.serving.recommend.sourced import SourcedRecommender, recommender_of
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection
@@ -262,9 +262,8 @@ class ModelHandlers:
             self.turns.release()
         request_id = request.request_id or best.prediction.request_id
         if self._impressions is not None and best.items:
-            shown = replace(best.query, is_ordered=True)
             request_id = self._impressions.offer(
-                shown, best.prediction, request_id, caller, will_report=request.will_report
+                best.shown(), best.prediction, request_id, caller, will_report=request.will_report
             )
         if self._answers is not None:
             self._answers.inc()
@@ -323,7 +322,7 @@ class ModelHandlers:
         )
 
     def _check_predicts(self, requested: str) -> None:
-        if isinstance(self.recommender, SourcedRecommender):
+        if self.recommender is not None and self.recommender.is_sourced:
             self._check_model(requested)
             raise BadRequestError(
                 f"model {self.name!r} is a recommender, which scores no given candidates; use Recommend"

@@ -5,7 +5,6 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, NamedTuple
 
 from trilith.serving.predict.cells import WireRequest
-from trilith.serving.recommend.sourced import SourcedRecommender
 from trilith.serving.server.traffic_split import CANDIDATE, LIVE, TrafficSplit
 
 if TYPE_CHECKING:
@@ -70,7 +69,7 @@ class ModelRouter:
             chosen = live
             if models.split.shares:
                 chosen = models.by_name[models.split.choose(request.request_id, body)]
-            if isinstance(chosen.recommender, SourcedRecommender):
+            if chosen.recommender is not None and chosen.recommender.is_sourced:
                 chosen = self._own  # a recommender has a share of the Recommend requests only
             return chosen, request if chosen is live else chosen.decode(body)
         found = models.find(request.model)

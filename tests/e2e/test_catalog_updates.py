@@ -16,8 +16,8 @@ from trilith.job.planner import resolve
 from trilith.model.features.entries import identities
 from trilith.serving.predict.query import QueryRules
 from trilith.serving.recommend.messages import Between, Not, recommend_request
+from trilith.serving.recommend.recommender import recommender_of
 from trilith.serving.recommend.request_rules import context_of
-from trilith.serving.recommend.sourced import recommender_of
 
 pytestmark = pytest.mark.system
 
@@ -63,7 +63,7 @@ def served(folder, records, **changes):
     progress, predictor = train(job)[1], stored(job).predictor(SystemClock())
     settings = resolve(load_job(job)).serve.recommend
     recommender = recommender_of(predictor, settings, SystemClock(), 1_000)
-    keeper = getattr(recommender, "filtered", recommender).keeper
+    keeper = recommender.keeper
     keeper.look()
     while keeper.catch_up():
         pass

@@ -13,10 +13,12 @@ import pyarrow as pa
 from trilith.api import saved_model
 from trilith.api.blas_threads import one_blas_thread
 from trilith.api.errors import warn
+from trilith.api.frames import Frame
 from trilith.api.inferred_features import Guesses
 from trilith.api.inline import saving
 from trilith.api.inline.choices import InlineChooser
 from trilith.api.inline.recommendations import InlineRecommender
+from trilith.api.inline.served_inputs import ServedInputs
 from trilith.api.inline.single_records import SingleRecords
 from trilith.api.input_data import FEW_ROWS, TableData, offsets_of
 from trilith.api.model_keys import job_of, with_tables_as_source
@@ -26,11 +28,14 @@ from trilith.base.errors import SpecError, TrilithError
 from trilith.base.interrupts import deferred_interrupts
 from trilith.cluster.verdict import unreliable
 from trilith.ingest.errors import RecordsError
+from trilith.ingest.joiner.spec import REQUEST
 from trilith.ingest.sources.memory import MemorySource
 from trilith.job.data_notes.ids import rounded_ids
 from trilith.job.data_notes.slates import undeclared_slates
 from trilith.job.schema.compatibility import require, setting_warnings
 from trilith.job.schema.document import url_or_path
+from trilith.model.arrow import plain
+from trilith.model.packed import packed_name
 from trilith.worker.stream.replay import FIRST_REPLAY
 
 if TYPE_CHECKING:
@@ -42,6 +47,7 @@ if TYPE_CHECKING:
     from trilith.api.model_keys import Keys
     from trilith.ingest.stream.events import Source
     from trilith.job.schema.job_file import LoadedJob
+    from trilith.model.arrow import Column
 
 # Features and pairs are inferred again within the first single records. Each revision retrains on them.
 _FIRST_RECORDS, _MOST_REVISIONS = 1_000, 10
@@ -58,7 +64,10 @@ class Fitted:
         # All records that the model has trained on, or None if its features are final.
         self._first_records: list[Keys] | None = None
         self.keys, self.job, self.engine = keys, job, engine
-        self.label = engine.plan.examples.label.columns[0]
+        label, reader = engine.plan.examples.label, engine.plan.examples.impressions
+        self.label = (getattr(label, "click", None) or label).columns[0]
+        names = () if reader is None else reader.inputs
+        self._served = ServedInputs(packed_name(names), len(names)) if names else None
         self._single: SingleRecords | None = None
         self.single_calls, self._warned = 0, set[str]()
         self._checked_uses: set[tuple[str, ...]] = set()
@@ -99,7 +108,7 @@ class Fitted:
 
     @cached_property
     def recommender(self) -> InlineRecommender:
-        return InlineRecommender(self.engine)
+        return InlineRecommender(self.engine, self._served)
 
     @cached_property
     def chooser(self) -> InlineChooser:
@@ -135,6 +144,11 @@ class Fitted:
                 warn(note)
         if not fitted.single_calls % _MEMORY_CHECK_CALLS:
             fitted.check_memory()
+        if self._served:
+            record |= {
+                name: column[0].as_py()
+                for name, column in self._served_inputs(Frame([record])).items()
+            }
         fitted.single.learn(record)
         if records is not None:
             records.append(deepcopy(record))
@@ -154,6 +168,18 @@ class Fitted:
                 fitted.single.learn(one)
         fitted.guesses.names |= {*data.frame.names}
         return fitted
+
+    def _served_inputs(self, frame: Frame) -> dict[str, Column]:
+        """Return the column with the inputs that a feed has served for some records, if they have request IDs."""
+        names = REQUEST, self.engine.plan.examples.label.columns[0]
+        if not self._served or not {*names} <= {*frame.names} or self._served.column in frame.names:
+            return {}
+        table = frame.table(names)
+        return {
+            self._served.column: self._served.of(
+                *(plain(table[name].combine_chunks()) for name in names)
+            )
+        }
 
     def _check_settings(self, *uses: str) -> None:
         """Warn once of each ignored setting. The deployment keys of a loaded job are not reported."""
@@ -230,6 +256,8 @@ class Fitted:
         self._first_records = None
         if isinstance(data, TableData):
             self.guesses.report(self.guesses.contradicted(data.fractions(self.guesses.ids)))
+            for name, column in self._served_inputs(data.frame).items():
+                data.frame.add(name, column)
             source, passes = self._table(data, f"-{records}" if is_few else "")
             is_resumed = self._unfinished == unfinished
         else:

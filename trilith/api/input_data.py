@@ -170,6 +170,15 @@ class TableData:
         unknown, label, may = {*self.frame.names} - {*names}, examples.label, _optional(examples)
         if isinstance(label, EventWeights) and self._has(label.column):
             users = {label.user, label.guest or label.user}
+            if label.click is not None:
+                # Impressions must not count as positive events because their label has another name.
+                self._check(
+                    one
+                    for one in label.click.columns
+                    if did_you_mean(one, unknown - {*examples.optional_columns})
+                )
+                may |= {*examples.features.columns} - users - {label.column}
+                may |= {*label.columns} if not unknown - {*examples.optional_columns} else set()
             if any(map(self._has, users)):
                 may |= users
             elif any(map(self._has, may)):

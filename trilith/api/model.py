@@ -93,7 +93,8 @@ class Model:
     [1.0, 0.0]
 
     kind: "logistic", "fm", "deepfm", "dcn" or "recommender", or the job file's `model` section. A recommender
-        takes the columns `user` and `item` and no label, and its `features` are the item's attributes. The
+        takes the columns `user` and `item`, and its `features` are the item's attributes. With a label it is a
+        feed, whose `context` can list features of the request: see docs/guides/feeds.md. The
         default is "fm", with `pairs="auto"` if the label is binary: label counts of the feature pairs that the
         first data suggests then correct its predictions. With `bandit={"item": FEATURE}`,
         leave the kind out, and see choose().

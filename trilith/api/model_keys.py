@@ -27,7 +27,7 @@ if TYPE_CHECKING:
 
 _LABEL_KEYS = tuple(name for name in LabelSection.model_fields if name != "column")
 DEFAULT_LABEL = "label"
-# The event time of a recommender, or of a bandit with stored attributes, without `time`.
+# The event time of a recommender, of selection rules, or of a bandit with stored attributes, without `time`.
 IN_ORDER = {"records_per_s": 1}
 
 
@@ -96,6 +96,7 @@ def keys_of(kind: Any, label: Any, time: Any, features: Any, others: Keys) -> Ke
         **dict.fromkeys(_LABEL_KEYS, "label"),
         **dict.fromkeys(schema["properties"]),
     }
+    context = _entries(others.pop("context", ())) if is_recommender(keys) else []
     for name, value in others.items():
         require_keys({name: True}, "Model")
         if name not in homes:
@@ -111,7 +112,9 @@ def keys_of(kind: Any, label: Any, time: Any, features: Any, others: Keys) -> Ke
         both = isinstance(value, dict) and isinstance(keys.get(name), dict)
         keys[name] = keys[name] | value if both else value
     if is_recommender(keys):
-        return _with_recommender_defaults(keys)
+        return _with_recommender_defaults(keys, context)
+    if ((keys.get("serve") or {}).get("recommend") or {}).get("selection") is not None:
+        keys.setdefault("event_time", dict(IN_ORDER))
     if keys.get("bandit") and any(one.get("attribute_of") for one in keys.get("features", ())):
         keys.setdefault("event_time", dict(IN_ORDER))
     explode, negatives = keys.get("explode") or {}, keys.get("negatives") or {}
@@ -129,8 +132,8 @@ def is_recommender(keys: Keys) -> bool:
     return kind_of(keys) == "recommender"
 
 
-def _with_recommender_defaults(keys: Keys) -> Keys:
-    """Add the features of the user, item and guest, and make all other listed features attributes of the item."""
+def _with_recommender_defaults(keys: Keys, context: list[Keys]) -> Keys:
+    """Add the features of the user, item, guest and context, and make all other listed features attributes of the item."""
     model = {"kind": "recommender", "user": "user", "item": "item", **keys["model"]}
     entries = keys.get("features", [])
     roles = ["user", "item", *(["guest"] if model.get("guest") else [])]
@@ -141,6 +144,7 @@ def _with_recommender_defaults(keys: Keys) -> Keys:
         {"name": one.get("name"), **defaults[one.get("name") not in ids], **one}
         for one in (*({"name": name} for name in ids if name not in listed), *entries)
     ]
+    features += [{"kind": "categorical", **one} for one in context]
     time = keys.get("event_time", IN_ORDER)
     return {**keys, "model": model, "features": features, "event_time": dict(time)}
 

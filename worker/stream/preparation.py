@@ -112,7 +112,7 @@ class Prepared:
     lookups: The batch's embedding lookups, if they were built once for several models.
     replayed: The number of replayed examples at the batch's end, which have no record (worker.stream.replay).
     keys: The deduplication keys of all usable records, including those that negative sampling dropped.
-    seen: The examples that update count and sequence features, until worker.enrichment fills in the features.
+    seen: The examples that update count and sequence features, and the state of the selection rules.
     updates: The batch's catalog updates, if it has any. Their attributes are in `seen`.
     arrivals: Set in a replay with delayed labels. `batch` then has the labeled examples, and `seen` has all.
     raw: In a closed loop, the records as they were read, before any were rejected or sampled.
@@ -220,12 +220,12 @@ def _whole(
             yield raw, _prepared(raw, examples, clock, unique, Arrivals.of(raw, delay))
         elif size_at is None or raw.end - raw.begin <= (batch_size := size_at(raw.begin)):
             yield raw, _prepared(raw, examples, clock, unique)
-        elif (raw.event_ts_us < 0).any():
-            # Replacement times depend on the batch, so split first.
+        elif (raw.event_ts_us < 0).any() or (whole := _prepared(raw, examples, clock, unique)).seen:
+            # Replacement times and catalog updates depend on the batch, so split first.
             for _, part in raw.split_every(batch_size):
                 yield part, _prepared(part, examples, clock, unique)
         else:
-            for one in _prepared(raw, examples, clock, unique).split_every(batch_size):
+            for one in whole.split_every(batch_size):
                 yield raw, one
 
 
@@ -275,7 +275,7 @@ def _prepared(
     labeled = None if arrivals is None else is_labeled(good.columns)
     new = slice(None) if labeled is None else ~labeled
     keys = None if unique is None else unique.keys(raw, good.places[new], batch.event_ts_us[new])
-    if features.is_live or arrivals is not None:
+    if features.is_live or features.selection or described or arrivals is not None:
         seen = (
             CountedExamples(batch, good.slate_starts, good.places, numbers=numbers)
             if batch.size

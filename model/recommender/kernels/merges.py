@@ -148,8 +148,11 @@ def add_counts(rows: F64, half_lives_s: F64, places: I64, entries: F64) -> None:
 
 
 @kernel
-def keep_best(rows: F64, width: Int, places: I64, entries: F64) -> None:
-    """Keep the items with the highest scores. Rows and entries are pairs of an identity plus 1 and a score."""
+def keep_best(rows: F64, width: Int, places: I64, entries: F64, may_fall: Int) -> None:
+    """Keep the items with the highest scores. Rows and entries are pairs of an identity plus 1 and a score.
+
+    may_fall: 1 if an item's score replaces its higher one, or else 0.
+    """
     for i in range(places.shape[0]):
         at, item, score = load(places, i) * width, load(entries, 2 * i), load(entries, 2 * i + 1)
         lowest = at
@@ -160,6 +163,7 @@ def keep_best(rows: F64, width: Int, places: I64, entries: F64) -> None:
                 break
             if load(rows, j + 1) < load(rows, lowest + 1):
                 lowest = j
-        if load(rows, lowest) == 0 or load(rows, lowest + 1) < score:
+        is_replaced = may_fall != 0 and load(rows, lowest) == item
+        if is_replaced or load(rows, lowest) == 0 or load(rows, lowest + 1) < score:
             store(rows, lowest, item)
             store(rows, lowest + 1, score)

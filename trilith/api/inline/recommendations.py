@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from dataclasses import replace
-from functools import partial
 from typing import TYPE_CHECKING
 
 import numpy as np
@@ -16,22 +15,21 @@ from trilith.ps.state.names import name_tables_in
 from trilith.serving.predict.given_histories import user_histories
 from trilith.serving.predict.query import rules_of
 from trilith.serving.recommend.messages import recommendation_from
-from trilith.serving.recommend.recommender import Recommender
+from trilith.serving.recommend.recommender import recommender_of
 from trilith.serving.recommend.request_rules import context_of
-from trilith.serving.recommend.sourced import recommender_of
 
 if TYPE_CHECKING:
     from trilith.api.inline.engine import InlineEngine
+    from trilith.api.inline.served_inputs import ServedInputs
     from trilith.base.arrays import U64
     from trilith.serving import predict_pb2 as pb
-    from trilith.serving.recommend.keeper import CatalogKeeper
     from trilith.serving.recommend.messages import Recommendation
 
 
 class InlineRecommender:
-    """Recommends items with an engine's current model. Not thread-safe."""
+    """Recommends items with an engine's current model. A feed keeps the inputs in `served`. Not thread-safe."""
 
-    def __init__(self, engine: InlineEngine) -> None:
+    def __init__(self, engine: InlineEngine, served: ServedInputs | None) -> None:
         """Create the recommender. Raises SpecError if the model does not recommend."""
         serve, self._spec = engine.plan.serve, engine.predictor.spec
         found = recommender_of(
@@ -46,13 +44,15 @@ class InlineRecommender:
                 "this model has no item feature to recommend; use Model('recommender', user=..., "
                 "item=...), or train it with serve={'recommend': {'item': FEATURE}}"
             )
-        self._engine, self._recommender = engine, found
+        self._engine, self._recommender, self._served = engine, found, served
+        found.retriever.before_scan = self._load
         self._rules = rules_of(self._spec, serve.max_candidates, serve.max_ids)
+        self._model = engine.plan.make_model()
         self._loaded_at: int | None = None
 
     def user_column(self) -> str:
         """Return the column that identifies the user. Raises SpecError if that is ambiguous."""
-        spec, model = self._spec, self._engine.plan.make_model()
+        spec, model = self._spec, self._model
         ids = {
             one.name: one.columns[0]
             for one in spec.features
@@ -62,6 +62,8 @@ class InlineRecommender:
         users = [one.by for one in user_histories(spec) if one.by in ids][:1] or list(ids)
         if isinstance(model, Recommending):
             users = [model.options.user]
+        elif spec.selection is not None and spec.selection.user is not None:
+            users = [spec.selection.user]
         if len(users) != 1:
             example = ids[users[0]] if users else "FEATURE"
             raise SpecError(
@@ -73,22 +75,25 @@ class InlineRecommender:
         """Return the response to a request. Raises BadRequestError."""
         engine, recommender = self._engine, self._recommender
         context = context_of(request, self._rules, engine.clock.now_us())
-        if isinstance(recommender, Recommender):
-            self._load(recommender.keeper)
-        else:
-            recommender.before_scan = partial(self._load, recommender.filtered.keeper)
+        if not recommender.is_sourced:
+            self._load()
         best = recommender.recommend(request, context)
+        if (
+            self._served is not None
+            and (inputs := best.logged.get(self._served.column)) is not None
+        ):
+            self._served.add(best.prediction.request_id, best.items, inputs)
         prediction = replace(best.prediction, staleness_s=0.0, known=None)
         among = best.among
-        if not isinstance(recommender, Recommender):
+        if recommender.is_sourced:
             # Count the items on the shards, as there is no replica. One row holds totals and is not an item.
             among = max(sum(len(shard.table(ITEMS)) for shard in engine.shards) - 1, 0)
         return recommendation_from(prediction, best.items, among, best.reasons, best.next_page)
 
-    def _load(self, keeper: CatalogKeeper) -> None:
+    def _load(self) -> None:
         """Bring the catalog up to date if the model has read records since the last time."""
         if (trained := self._engine.shards[0].trained.records) != self._loaded_at:
-            keeper.load(self._items())
+            self._recommender.keeper.load(self._items())
             self._loaded_at = trained
 
     def _items(self) -> U64:

@@ -49,6 +49,8 @@ class SingleRecords:
         self._engine, self._shard = engine, engine.shards[0]
         self._learner = engine.learners.make_learner(engine.client)
         self._columns = source_columns(examples, plan.train)
+        if examples.impressions is not None:
+            self._columns = tuple(dict.fromkeys([*self._columns, *examples.optional_columns]))
         time = examples.event_time
         self._time = time if isinstance(time, EventTimeSpec) else None
         self._clock = time if isinstance(time, OffsetClock) else OffsetClock()

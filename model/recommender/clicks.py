@@ -1,0 +1,112 @@
+"""A feed's click model: a fixed formula over the sources' inputs, which a stacked regression corrects (ADR 0131).
+
+The formula ranks until there are impressions. Servers log the inputs of the items that they show, and the
+regression (ps.optimizers.stacking) trains on them.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+import numpy as np
+
+from trilith.model.loss import LOGISTIC
+from trilith.model.model import DenseShape
+from trilith.model.recommender.candidates import ClickInput
+from trilith.model.recommender.exposure import view_weights
+from trilith.model.recommender.feed_sources import SMOOTHING
+from trilith.model.recommender.ranker import softmax
+from trilith.ps.optimizers.kernels import stacking as terms
+from trilith.ps.optimizers.stacking import StackedRegression, examples_of
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from trilith.base.arrays import F32, F64, I64
+    from trilith.model.recommender.candidates import CandidateSource, Listed
+
+CLICKS = "clicks"
+_STUMPS = 32
+# The inputs that precede those of the sources. The last two are logarithms of a share among the candidates.
+_POSITION, _NEXT_EVENT, _RELATED = range(3)
+_OWN = (
+    ClickInput("position", 1.0),
+    ClickInput("next event", 0.0),
+    ClickInput("related or popular", 0.5),
+)
+# The weights of the unscaled inputs in "related or popular".
+_SUMMED = {
+    **{f"{side} {which}": 0.5 for side in ("after", "before") for which in ("recent", "all")},
+    "share 14d": 0.5,
+    "share ever": 0.5,
+}
+# An item's standard deviation of the log odds is this over the root of its smoothed events.
+_DEVIATION = 0.5
+
+
+class ClickModel:
+    """The inputs, logits and training examples of a feed."""
+
+    def __init__(self, sources: Sequence[CandidateSource]) -> None:
+        ranked = [one for source in sources for one in source.inputs]
+        inputs = [
+            *_OWN,
+            *(ClickInput(one.name.replace("\t", ": ")) for one in ranked),
+            *(one for source in sources for one in source.click_inputs),
+        ]
+        self.names = tuple(f"feed: {one.name}" for one in inputs)
+        self._weights = np.array([one.weight for one in inputs], np.float32)
+        self._columns = np.arange(len(inputs))
+        self._summed = np.array([_SUMMED.get(one.name, 0) for one in ranked], np.float32)
+
+    def dense_shape(self) -> DenseShape:
+        optimizer = StackedRegression(len(self.names), tuple(self._columns.tolist()), _STUMPS)
+        parts = (("", terms.INPUTS), *((name, 1) for name in self.names), ("stumps\t", _STUMPS))
+        return DenseShape(optimizer.shape, parts=(parts, None), optimizer=optimizer)
+
+    def related(self, raw: F32) -> F32:
+        """Return a fixed sum of co-occurrence and popularity, given the ranker's unscaled inputs."""
+        return self._summed @ raw + np.float32(1e-6)
+
+    def inputs(self, listed: Listed, x: F32, related: F32, next_event: F32) -> F32:
+        """Return the candidates' inputs at the first position, as float32[n, any].
+
+        x: The inputs of all sources, after a row of ones. next_event: The ranker's scores.
+        """
+        found = np.empty((len(related), len(self.names)), np.float32)
+        found[:, _POSITION], found[:, len(_OWN) :] = 0, x[1:].T
+        found[:, _NEXT_EVENT] = softmax(next_event, listed.offsets)
+        found[:, _RELATED] = related / np.bincount(listed.requests, related)[listed.requests]
+        shares = found[:, _NEXT_EVENT : _RELATED + 1]
+        shares[:] = np.log(shares + np.float32(1e-5)) + 5
+        return found
+
+    @staticmethod
+    def at(inputs: F32, positions: F32 | I64) -> F32:
+        """Return a copy of some inputs for other positions."""
+        found = np.array(inputs, np.float32, order="C")
+        found[:, _POSITION] = np.log(view_weights(positions))
+        return found
+
+    def logits(self, parameters: F32, inputs: F32) -> F32:
+        """Return the log odds of a click. A missing input adds nothing."""
+        found = self._prior(inputs)
+        terms.add_terms(inputs, self._columns, parameters, found)
+        return found
+
+    def probabilities(self, parameters: F32, inputs: F32) -> F32:
+        return LOGISTIC.predictions(self.logits(parameters, inputs))
+
+    def examples(self, inputs: F32, clicks: F32) -> F32:
+        """Return the push that trains the regression on some impressions."""
+        return examples_of(inputs, self._columns, self._prior(inputs), clicks, None)
+
+    @staticmethod
+    def deviations(listed: Listed) -> F64:
+        """Return the standard deviations of the candidates' log odds, which fall with their items' events."""
+        found: F64 = _DEVIATION / np.sqrt(SMOOTHING + listed.counts[:, -1])
+        return found[listed.places]
+
+    def _prior(self, inputs: F32) -> F32:
+        found: F32 = inputs @ self._weights
+        return np.nan_to_num(inputs) @ self._weights if np.isnan(found.sum()) else found

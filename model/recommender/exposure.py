@@ -1,0 +1,259 @@
+"""What users were shown and what they clicked, which the selection rules of every kind of model read (ADR 0131).
+
+@views       the latest distinct items that a user was shown, in the layout of @users
+@outcomes    an item's decayed views and then its decayed clicks, each in the layout of @items
+@arrivals    all items in the order of their arrival, in small pages, so that no request scans the catalog
+@clicked     one row for each pair of a user and a clicked item, unless the model has @seen
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from functools import cached_property
+from typing import TYPE_CHECKING, NamedTuple
+
+import numpy as np
+
+from trilith.model.features.entries import identities
+from trilith.model.fids import IDENTITY_BITS, is_anonymous
+from trilith.model.recommender.candidates import matches
+from trilith.model.recommender.kernels.merges import COUNTS, ENTRY, FIRST, HISTORY_HEAD, LATEST
+from trilith.model.recommender.requests import Requests
+from trilith.model.recommender.tables import (
+    HALF_LIVES_S,
+    AddDecayed,
+    AddToHistory,
+    KeepBest,
+    doubles,
+    entries_of,
+    history_entries,
+    pair_identities,
+)
+from trilith.ps.merge_rules import EntryRule, Overwrite
+from trilith.ps.messages import StateUpdate
+from trilith.ps.state.tables import state_table
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping
+
+    from trilith.base.arrays import F32, F64, I64, U64, Bool
+    from trilith.model.features import FeatureSpec
+    from trilith.model.features.enricher import Pull
+    from trilith.model.selection import SelectionRules
+    from trilith.ps.table.spec import TableSpec
+
+VIEWS, OUTCOMES, ARRIVALS, CLICKED = "@views", "@outcomes", "@arrivals", "@clicked"
+_US = 1_000_000
+_VIEWED_ITEMS = 128
+# The TTL of a user's views, unless the user's feature has one.
+_VIEWS_TTL_S = 365 * 86_400
+_PART = COUNTS + len(HALF_LIVES_S)
+# A page has space for twice its items, because concurrent workers can number their arrivals alike.
+_PAGE_ITEMS = 16
+# A request reads the newest pages, some that are drawn with a preference for new ones, and some of any age.
+_NEWEST_PAGES, _RECENT_PAGES, _ANY_PAGES = 2, 1, 1
+ARRIVALS_READ = 2 * _PAGE_ITEMS * (_NEWEST_PAGES + _RECENT_PAGES + _ANY_PAGES)
+_PAGE_SALT, _TOTALS_SALT = np.array([[0x5A17_0001], [0x5A17_0002]], np.uint64)
+
+
+@dataclass(frozen=True)
+class AddOutcomes(EntryRule):
+    """Adds views and clicks to decayed counts. An entry has a time, views and clicks, as float64."""
+
+    name, entry_width = "add views and clicks", 6
+
+    def add(self, rows: F32, places: I64, entries: F32) -> None:
+        given = doubles(entries)
+        both = entries_of(given[:, 0].repeat(2), given[:, 1:].reshape(-1))
+        AddDecayed().add(rows, np.add.outer(2 * places, (0, 1)).reshape(-1), both)
+
+
+class Shown(NamedTuple):
+    """The records of a batch, as the exposure counts them. A record with no view or click only lists its item.
+
+    users, items: Feature IDs. A user may be anonymous. views: The weight of each record's view, or 0.
+    """
+
+    users: U64
+    items: U64
+    event_ts_us: I64
+    views: F32
+    clicks: F32
+
+    def entries(self) -> F32:
+        """Return the entries for AddOutcomes."""
+        return np.column_stack([self.event_ts_us / _US, self.views, self.clicks]).view(np.float32)
+
+
+class Outcomes(NamedTuple):
+    """Rows of the @outcomes table, as float64[n, 2, any]."""
+
+    rows: F64
+
+    @classmethod
+    def of(cls, rows: F32) -> Outcomes:
+        return cls(doubles(np.ascontiguousarray(rows)).reshape(-1, 2, _PART))
+
+    def take(self, places: I64) -> Outcomes:
+        return Outcomes(self.rows.take(places, axis=0))
+
+    @property
+    def views(self) -> F64:
+        return self.rows[:, 0, -1]
+
+    @property
+    def clicks(self) -> F64:
+        return self.rows[:, 1, -1]
+
+    @property
+    def arrived_s(self) -> F64:
+        """The time of each item's first record, or -1."""
+        return self.rows[:, 0, FIRST] - 1
+
+    def decayed(self) -> F64:
+        """Return the views and clicks for each half-life, as of the latest of them: float64[n, 2, 5]."""
+        latest_s = self.rows[:, :, LATEST, None]
+        # The bound avoids subnormal numbers, which are slow.
+        halvings = np.maximum((latest_s - latest_s.max()) / HALF_LIVES_S, -40)
+        found: F64 = self.rows[:, :, COUNTS:] * np.exp2(halvings)
+        return found
+
+
+class Counted(NamedTuple):
+    """The result of counting a batch.
+
+    items, outcomes: Its distinct items, and their new outcomes, followed by those of all items.
+    arrivals: The number of all arrivals, including those of the batch.
+    """
+
+    updates: dict[str, StateUpdate]
+    items: U64
+    outcomes: Outcomes
+    arrivals: int
+
+
+def view_weights(positions: F32 | I64) -> F32:
+    """Return how much a view counts at each position, which is roughly the chance that the user noticed it."""
+    return np.asarray((1 + positions) ** -0.5, np.float32)
+
+
+@dataclass(frozen=True)
+class Exposure:
+    """The state behind a job's selection rules.
+
+    user_slots: The slots of the features that identify users, if any. keeps_clicks: Whether to have @clicked.
+    """
+
+    rules: SelectionRules
+    item_slot: int
+    user_slots: tuple[int, ...]
+    keeps_clicks: bool
+
+    @classmethod
+    def of(cls, spec: FeatureSpec) -> Exposure | None:
+        """Return the exposure of a model with embeddings, or None if its job has no selection rules."""
+        if (rules := spec.selection) is None:
+            return None
+        slots = {one.name: one.slot for one in spec.with_fids}
+        users = () if rules.user is None else (slots[rules.user],)
+        return cls(rules, slots[str(spec.recommended)], users, keeps_clicks=True)
+
+    def tables(self, ttl_s: Mapping[int, int | None]) -> list[TableSpec]:
+        """Return the state tables, given the TTL of each slot."""
+        items = {self.item_slot: ttl_s[self.item_slot]}
+        users = {slot: ttl_s[slot] or _VIEWS_TTL_S for slot in self.user_slots}
+        width = HISTORY_HEAD + ENTRY * _VIEWED_ITEMS
+        return [
+            state_table(OUTCOMES, 4 * _PART, AddOutcomes(), items),
+            state_table(ARRIVALS, 8 * _PAGE_ITEMS, KeepBest(), items),
+            *([state_table(VIEWS, width, AddToHistory(), users)] if users else []),
+            *([state_table(CLICKED, 1, Overwrite(), users)] if users and self.keeps_clicks else []),
+        ]
+
+    @cached_property
+    def totals(self) -> U64:
+        """The keys of two rows of @outcomes: that of all items, and one whose views are the arrivals so far."""
+        return self.keys(_TOTALS_SALT, np.arange(2))
+
+    def keys(self, salts: U64, values: I64) -> U64:
+        """Return the keys of rows that belong to no single item."""
+        return pair_identities(salts, values) | np.uint64(self.item_slot << IDENTITY_BITS)
+
+    def clicked_keys(self, users: U64, items: U64) -> U64:
+        prefix = np.uint64(self.user_slots[0] << IDENTITY_BITS)
+        return pair_identities(users, identities(items)) | prefix
+
+    def count(self, shown: Shown, pull: Pull, earlier: int = 0) -> Counted:
+        """Count a batch that is not empty. At least `earlier` items have arrived before it."""
+        items, first, places = np.unique(shown.items, return_index=True, return_inverse=True)
+        rows = pull({OUTCOMES: np.append(items, self.totals)})[OUTCOMES]
+        outcomes, entries = Outcomes.of(rows), shown.entries()
+        times_s = shown.event_ts_us[first] / _US
+        # If only the item's shard has applied this batch, the item's row already has this batch's time.
+        is_new = (outcomes.arrived_s[:-2] < 0) | (outcomes.rows[:-2, 0, FIRST] == times_s + 1)
+        new = np.flatnonzero(is_new & ~is_anonymous(items))
+        new = new[np.argsort(first[new])]
+        earlier = max(earlier, int(outcomes.views[-1]))
+        pages = (earlier + np.arange(len(new))) // _PAGE_ITEMS
+        listed = entries_of(identities(items[new]) + 1, times_s[new])
+        arrivals = np.array([[times_s.max(), len(new), 0]]).view(np.float32)
+        keys = np.concatenate([shown.items, self.totals.repeat([len(entries), 1])])
+        added = np.concatenate([entries, entries, arrivals])
+        AddOutcomes().add(rows, np.append(places, np.full(len(places), len(items))), added[:-1])
+        updates = {
+            OUTCOMES: StateUpdate(keys, added),
+            ARRIVALS: StateUpdate(self.keys(_PAGE_SALT, pages), listed),
+        }
+        updates |= self._of_users(shown)
+        return Counted(updates, items, Outcomes.of(rows[:-1]), earlier + len(new))
+
+    def _of_users(self, shown: Shown) -> dict[str, StateUpdate]:
+        if not self.user_slots:
+            return {}
+        is_known = ~is_anonymous(shown.users)
+        at = np.flatnonzero(is_known & (shown.views > 0))
+        viewed = identities(shown.items[at]), shown.event_ts_us[at] // _US, shown.views[at]
+        updates = {VIEWS: StateUpdate(shown.users[at], history_entries(*viewed))}
+        if self.keeps_clicks:
+            at = np.flatnonzero(is_known & (shown.clicks > 0))
+            keys = np.unique(self.clicked_keys(shown.users[at], shown.items[at]))
+            updates[CLICKED] = StateUpdate(keys, np.ones((len(keys), 1), np.float32))
+        return updates
+
+    def arrivals(self, seeds: U64, pull: Pull) -> I64:
+        """Return a sample of the catalog for each seed, as identities or -1. It favors new items."""
+        count = doubles(pull({OUTCOMES: self.totals[1:]})[OUTCOMES])[0, _PART - 1]
+        pages = -(-int(count) // _PAGE_ITEMS)
+        draws = pair_identities(seeds[:, None], np.arange(_RECENT_PAGES + _ANY_PAGES)) / 2**48
+        ages = np.empty((len(seeds), _NEWEST_PAGES + draws.shape[1]), np.int64)
+        ages[:, :_NEWEST_PAGES] = range(_NEWEST_PAGES)
+        ages[:, _NEWEST_PAGES:-_ANY_PAGES] = 1 + pages ** draws[:, :_RECENT_PAGES]
+        ages[:, -_ANY_PAGES:] = pages * draws[:, _RECENT_PAGES:]
+        keys = self.keys(_PAGE_SALT, pages - 1 - ages.reshape(-1))
+        rows = doubles(pull({ARRIVALS: keys})[ARRIVALS])
+        return rows[:, ::2].astype(np.int64).reshape(len(seeds), -1) - 1
+
+    def of_user(self, user: U64, items: U64, pull: Pull) -> tuple[F32, Bool]:
+        """Return the weight of one user's views of each item without a click, and a mask of the clicked items."""
+        pulled = pull({VIEWS: user, CLICKED: self.clicked_keys(user, items)})
+        viewed, is_clicked = viewed_by(user, pulled[VIEWS]), pulled[CLICKED][:, 0] > 0
+        at, cells = matches(viewed.items[0], identities(items))
+        ignored = np.zeros(len(items), np.float32)
+        ignored[at] = (viewed.counts * viewed.weights)[0, cells] * ~is_clicked[at]
+        return ignored, is_clicked
+
+    def are_on_trial(self, outcomes: Outcomes) -> Bool:
+        return (outcomes.views < self.rules.trial_views) & (outcomes.clicks == 0)
+
+
+def places_in(histories: Requests, owners: I64, items: I64) -> tuple[I64, I64]:
+    """Return the indices of the items that are in their owners' histories, and their flat indices in those."""
+    cells = np.flatnonzero(histories.items >= 0)
+    keys = cells // histories.items.shape[1] << IDENTITY_BITS | histories.items.reshape(-1)[cells]
+    found, at = matches(keys, owners << IDENTITY_BITS | items)
+    return found, cells[at]
+
+
+def viewed_by(users: U64, rows: F32) -> Requests:
+    """Decode the users' rows of the @views table."""
+    return Requests.of(users, np.zeros(len(users)), rows)

@@ -1,0 +1,50 @@
+"""Read what a record says about its impression: the position, and in a feed the click and the served inputs."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import TYPE_CHECKING
+
+import numpy as np
+
+from trilith.model.features.counted import read_packed
+from trilith.model.packed import packed_name
+
+if TYPE_CHECKING:
+    from trilith.base.arrays import F32
+    from trilith.model.features.rows import InputRows
+
+# The columns of Batch.impressions. An unknown value is NaN, and CLICK is NaN unless the record is an impression.
+# Only a feed has its label there, because it keeps the weights of events in Batch.labels.
+POSITION, CLICK, INPUTS = range(3)
+POSITION_COLUMN = "position"
+_LARGEST_POSITION = 1e6
+
+
+@dataclass(frozen=True, slots=True)
+class ImpressionReader:
+    """The reader of Batch.impressions. `inputs` names the inputs of a feed's click model."""
+
+    inputs: tuple[str, ...] = ()
+
+    @property
+    def columns(self) -> tuple[str, ...]:
+        """The columns that are read if the records have them."""
+        return (POSITION_COLUMN, packed_name(self.inputs)) if self.inputs else (POSITION_COLUMN,)
+
+    def none(self, size: int) -> F32:
+        """Return the values of records that are no impressions."""
+        return np.full((size, INPUTS + len(self.inputs)), np.nan, np.float32)
+
+    def extract(self, rows: InputRows, clicks: F32 | np.float32) -> F32:
+        """Return float32[n, INPUTS + any]. An impression without a position counts as the first of its slate."""
+        found = self.none(rows.size)
+        found[:, POSITION], found[:, CLICK] = 0, clicks
+        if rows.says(POSITION_COLUMN):
+            positions = rows.numbers(POSITION_COLUMN, POSITION_COLUMN)
+            is_valid = (positions.values >= 0) & (positions.values <= _LARGEST_POSITION)
+            problem = "is not a position; count from 0"
+            rows.reject(~(is_valid | positions.missing), "selection", POSITION_COLUMN, problem)
+            found[is_valid, POSITION] = positions.values[is_valid]
+        read_packed(rows, self.inputs, found[:, INPUTS:])
+        return found

@@ -1,0 +1,342 @@
+"""The candidates of a model with embeddings: a search of the catalog, rechecked and ranked by the full model."""
+
+from __future__ import annotations
+
+import threading
+from dataclasses import replace
+from functools import partial
+from itertools import compress
+from typing import TYPE_CHECKING
+
+import numpy as np
+import pyarrow as pa
+
+from trilith.model.assemble import select
+from trilith.model.batch import FidColumn
+from trilith.model.features.history import History
+from trilith.model.fids import slot_prefix
+from trilith.model.platt import log_odds
+from trilith.model.recommender.exposure import OUTCOMES, Exposure, Outcomes
+from trilith.model.retrieval_logs import HadItems
+from trilith.ps.state.names import decoded_names
+from trilith.serving.errors import BadRequestError
+from trilith.serving.exploration.policies import BEST_FIRST
+from trilith.serving.predict.given_histories import (
+    given_items,
+    guest_fids,
+    user_histories,
+    with_given_histories,
+)
+from trilith.serving.recommend.factors import Factoriser, attributes_in
+from trilith.serving.recommend.filters import passes, values_of
+from trilith.serving.recommend.keeper import CatalogKeeper, read_rows, warm_up_catalog
+from trilith.serving.recommend.messages import TopItems
+from trilith.serving.recommend.request_rules import check_context
+from trilith.serving.recommend.shortlist import Retriever, Shortlist
+from trilith.serving.recommend.similarity import (
+    POPULAR,
+    direction_of,
+    embeddings_of,
+    nearest,
+    personal_reasons,
+    similarity_reasons,
+)
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator, Mapping, Sequence
+
+    from trilith.base.arrays import F32, F64, I64, U64, Bool
+    from trilith.model.batch import Batch
+    from trilith.model.features import FeatureSpec
+    from trilith.model.retrieval_logs import DrawnShares
+    from trilith.serving.config import RecommendSettings
+    from trilith.serving.exploration.policies import Policy
+    from trilith.serving.predict.predictor import Predictor
+    from trilith.serving.predict.query import Query
+    from trilith.serving.prediction import Prediction
+    from trilith.serving.recommend.filters import AttributeFilter
+    from trilith.serving.recommend.shortlist import Search
+
+    # Returns up to some number of the best items that pass some filters.
+    Finder = Callable[[int, Sequence[AttributeFilter]], U64]
+
+# See RecommendSettings.shortlist.
+_LISTED, _LISTED_COUNTED = 500, 2_000
+# A request stops rechecking its filters once it has excluded this many times serve.max_candidates items.
+_SPARE = 8
+
+
+def shortlist_size(settings: RecommendSettings, spec: FeatureSpec) -> int:
+    """Return the number of items that the full model ranks for a request."""
+    return settings.shortlist or (_LISTED if spec.statistics is None else _LISTED_COUNTED)
+
+
+class EmbeddingRetriever(Retriever):
+    """Searches the catalog by dot product, or by cosine for similar items."""
+
+    needs_catalog = True
+
+    def __init__(self, predictor: Predictor, settings: RecommendSettings, most: int) -> None:
+        """Create a retriever that scores at most `most` candidates at once."""
+        self._predictor, self._most = predictor, most
+        self._spec = spec = predictor.spec
+        self._listed = shortlist_size(settings, spec)
+        self._factoriser = Factoriser(predictor)
+        self.keeper = CatalogKeeper(predictor, settings.exact_up_to)
+        [self._item] = (one for one in spec.with_fids if one.name == spec.recommended)
+        self._prefix = slot_prefix(self._item.name, self._item.slot)
+        self._lock = threading.Lock()
+        self._had, self._exposure = HadItems.of(spec), Exposure.of(spec)
+
+    @property
+    def default_policy(self) -> Policy | None:
+        if self._predictor.has_own_uncertainty:
+            return self._predictor.default_policy
+        return None if self._exposure is None else BEST_FIRST
+
+    def warm_up(self) -> None:
+        with self._lock:
+            warm_up_catalog(self._factoriser, self._spec)
+
+    def shortlists(self, search: Search) -> Iterator[Shortlist]:
+        request, context = search.request, search.context
+        check_context(request, self._spec)
+        excluded = search.excluded.astype(np.uint64) | self._prefix
+        if request.similar_to:
+            given = self._fids(request.similar_to)
+            return self._lists(search, context, *self._similar(given), np.append(excluded, given))
+        if request.guest and not user_histories(self._spec):
+            raise BadRequestError(
+                f"this model stores no history that guest could refer to; add a feature of kind history "
+                f"with of: {self._item.name} to its job file, or omit guest"
+            )
+        context = replace(context, session=tuple(request.session), guest=request.guest)
+        batch = self._predictor.batch_of(context)
+        history, rules = self._history(context, batch), self._spec.selection
+        if not (request.include_had or (rules and rules.repeats)):
+            excluded = np.append(excluded, history)
+        with self._lock:
+            user_vector = self._factoriser.user_vector(batch)
+
+        def reasons(shown: U64) -> list[str]:
+            return personal_reasons(self.keeper.catalog, shown, user_vector, history, self._names)
+
+        return self._lists(
+            search, context, partial(self.keeper.search, user_vector), reasons, excluded
+        )
+
+    def _history(self, context: Query, batch: Batch) -> U64:
+        """Return all items that a query's user has had, including those that did not fit into its `batch`."""
+        spec, found = self._spec, [self._fids(context.session)]
+        own = [one for one in spec.with_fids if one.target == self._item.name]
+        found += [given_items(spec, one, context) for one in own if isinstance(one, History)]
+        batches = [batch]
+        if context.session or context.guest or context.histories:
+            stored = replace(context, session=(), guest="", histories={})
+            batches.append(self._predictor.batch_of(stored))
+        if context.guest:
+            user = user_histories(spec)[0].by
+            columns = {**batch.columns, user: FidColumn(guest_fids(spec, context.guest))}
+            alone = replace(batch, columns=columns)
+            guest = replace(stored, guest=context.guest)
+            batches.append(with_given_histories(spec, alone, guest, self._predictor.pull))
+        found += [each.columns[one.name].fids for each in batches for one in own]
+        if self._had is not None:
+            found += [self._had.of_user(each, 0, self._predictor.pull) for each in batches]
+        return np.unique(np.concatenate(found))
+
+    def _similar(self, given: U64) -> tuple[Finder, Callable[[U64], list[str]]]:
+        """Return a search for the items nearest to the given ones, and a function that gives their reasons.
+
+        If none of the given items is known, it finds the best items for an unknown user.
+        """
+        if not self._factoriser.dim:
+            raise BadRequestError(
+                "this model has no embeddings by which items could be similar; use the model kind "
+                "recommender, fm, deepfm or dcn"
+            )
+        catalog = self.keeper.catalog
+        direction = direction_of(embeddings_of(catalog, given))
+        if not direction.any():
+            return partial(self.keeper.search, direction), lambda shown: [POPULAR] * len(shown)
+
+        def find(count: int, filters: Sequence[AttributeFilter]) -> U64:
+            items = catalog.items
+            allowed = passes(filters, items.attributes, items.is_there)
+            return items.fids[nearest(items, direction, count, allowed)]
+
+        return find, lambda shown: similarity_reasons(catalog, shown, given, self._names)
+
+    def _lists(
+        self,
+        search: Search,
+        context: Query,
+        find: Finder,
+        reasons: Callable[[U64], list[str]],
+        excluded: U64,
+    ) -> Iterator[Shortlist]:
+        """Yield shortlists, each without the items that the last one has shown to be ineligible."""
+        is_ranked = not search.request.similar_to
+        wanted = min(max(self._listed * is_ranked, 2 * search.k), self._most)
+        exposure, new = self._exposure if is_ranked else None, excluded[:0]
+        if exposure is not None:
+            arrivals = exposure.arrivals(search.seed, self._predictor.pull)
+            new = arrivals[arrivals >= 0].astype(np.uint64) | self._prefix
+        while True:
+            kept, filters = search.kept, search.filters + search.unwanted
+            fids, names = self._named(find, filters, wanted, excluded)
+            searched = len(fids)
+            if len(more := np.setdiff1d(np.append(kept, new), np.append(fids, excluded))):
+                added, whole = decoded_names(more, partial(read_rows, self._predictor.weights))
+                fids, names = np.append(fids, more[whole]), [*names, *compress(added, whole)]
+            query = self._query(context, names) if names else context
+            listed = _Listed(self._predictor, fids, names, query, reasons, len(self.keeper.catalog))
+            # Recheck the filters, since the catalog may lag behind the replica.
+            attributes = listed.attributes() if search.filters and names else {}
+            there = passes(
+                search.filters if names else (), attributes, np.ones(len(names), np.bool_)
+            )
+            listed.rank(self._factoriser.shares, search, there, exposure, is_ranked=is_ranked)
+            yield listed
+            failed = np.setdiff1d(fids[:searched], fids[listed.allowed])
+            if not (len(failed) or search.kept is not kept) or len(excluded) > _SPARE * self._most:
+                return
+            excluded = np.append(excluded, failed)
+
+    def _named(
+        self, find: Finder, filters: Sequence[AttributeFilter], wanted: int, excluded: U64
+    ) -> tuple[U64, list[str]]:
+        """Return the IDs and names of the top items of a search that the replica still has."""
+        requested = wanted + wanted // 8 + len(excluded)
+        while True:
+            found = find(requested, filters)
+            # An item that was removed and re-added during the search can appear twice.
+            fids = found[np.sort(np.unique(found, return_index=True)[1])]
+            fids = fids[~np.isin(fids, excluded)]
+            names, whole = decoded_names(fids, partial(read_rows, self._predictor.weights))
+            there = np.flatnonzero(whole)[:wanted]
+            if len(there) == wanted or len(found) < requested:
+                return fids[there], [names[at] for at in there.tolist()]
+            requested *= 4
+
+    def _fids(self, names: Sequence[str]) -> U64:
+        return values_of(self._item, names, self._spec).astype(np.uint64) | self._prefix
+
+    def _names(self, fids: U64) -> list[str]:
+        return decoded_names(fids, partial(read_rows, self._predictor.weights))[0]
+
+    def _query(self, context: Query, names: list[str]) -> Query:
+        [column] = self._item.columns
+        candidates = pa.RecordBatch.from_pydict({column: pa.array(names, pa.string())})
+        return replace(
+            context, candidates=candidates, context=context.context.drop_columns([column])
+        )
+
+
+class _Listed(Shortlist):
+    """The items of a search as the candidates of a query. Without any item, the query is the context alone."""
+
+    def __init__(
+        self,
+        predictor: Predictor,
+        fids: U64,
+        names: list[str],
+        query: Query,
+        reasons: Callable[[U64], list[str]],
+        among: int,
+    ) -> None:
+        self._predictor, self.fids, self._names, self._query = predictor, fids, names, query
+        self._reasons, self._among = reasons, among
+        self._batch = predictor.batch_of(query)
+
+    def attributes(self) -> Mapping[str, F64]:
+        return attributes_in(self._predictor, self._batch)
+
+    def rank(
+        self,
+        shares: DrawnShares | None,
+        search: Search,
+        there: Bool,
+        exposure: Exposure | None,
+        *,
+        is_ranked: bool,
+    ) -> None:
+        """Score the candidates, and allow those of the mask `there` that the selection rules allow too."""
+        self._shares, self._is_ranked = shares, is_ranked
+        self._is_chosen = search.slate is not None and bool(there.any())
+        self.allowed = np.flatnonzero(there)
+        if not self._is_chosen:
+            self._found = self._predicted(self._batch)
+            self.scores, self.allowed = (
+                self._found.probabilities,
+                self._ordered(self._found, self.allowed),
+            )
+            return
+        found, logits, spread = self._predictor.estimate(self._batch)
+        if shares is not None:
+            found = self._with_popularity(found, self._batch)
+            logits = log_odds(found.probabilities)
+        self.are_logits = not (found.heads or found.of_numbers)
+        self.scores = logits if self.are_logits else found.probabilities
+        self.deviations = None if spread is None else spread.own
+        self._found = replace(
+            found, deviations=None if spread is None else spread.deviations.astype(np.float32)
+        )
+        if exposure is not None:
+            self._apply(exposure, include_had=search.request.include_had)
+
+    def _apply(self, exposure: Exposure, *, include_had: bool) -> None:
+        """Demote the items that the user has ignored, leave out clicked ones, and find those on trial."""
+        pull, rules = self._predictor.pull, exposure.rules
+        self.outcomes = Outcomes.of(pull({OUTCOMES: self.fids})[OUTCOMES])
+        self.on_trial = exposure.are_on_trial(self.outcomes)
+        if rules.user is None:
+            return
+        ignored, is_clicked = exposure.of_user(
+            self._batch.columns[rules.user].fids[:1], self.fids, pull
+        )
+        fall: F32 = np.float32(rules.demotion) * ignored
+        self.scores = self.scores - (
+            fall if self.are_logits else -np.abs(self.scores) * np.expm1(-fall)
+        )
+        if not (rules.repeats or include_had):
+            self.allowed = self.allowed[~is_clicked[self.allowed]]
+
+    def response(self, best: I64) -> TopItems:
+        """Return the selected items. Those of a policy keep the predictions by which they were chosen."""
+        query, batch, found, rows = self._query, self._batch, self._found, best
+        if self._predictor.depends_on_slate and not self._is_chosen and 0 < len(best) < batch.size:
+            # The user is shown the best items, not the shortlist, so they are scored again as a slate of their own.
+            query = replace(query, candidates=query.candidates.take(best))
+            found = self._predicted(batch := self._predictor.batch_of(query))
+            rows = self._ordered(found, np.arange(len(best)))
+            best = best[rows]
+        found = replace(
+            found,
+            probabilities=found.probabilities[rows],
+            heads={name: scores[rows] for name, scores in found.heads.items()},
+            deviations=None if found.deviations is None else found.deviations[rows],
+        )
+        return TopItems(
+            [self._names[at] for at in best.tolist()],
+            replace(query, candidates=query.candidates.take(rows)),
+            self._predictor.with_known(found, select(batch, rows)),
+            self._among,
+            self._reasons(self.fids[best]),
+        )
+
+    def _predicted(self, batch: Batch) -> Prediction:
+        return self._with_popularity(self._predictor.predict_batch(batch), batch)
+
+    def _ordered(self, found: Prediction, rows: I64) -> I64:
+        return (
+            rows[np.argsort(-found.probabilities[rows], kind="stable")] if self._is_ranked else rows
+        )
+
+    def _with_popularity(self, found: Prediction, batch: Batch) -> Prediction:
+        """Add back the popularity that training on drawn negatives has removed."""
+        if (shares := self._shares) is None:
+            return found
+        offsets = shares.offsets(batch.columns[shares.item.name].fids, self._predictor.pull)
+        odds = np.exp(log_odds(found.probabilities) + offsets)
+        return replace(found, probabilities=odds / (1 + odds))

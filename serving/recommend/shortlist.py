@@ -1,0 +1,99 @@
+"""The interface between the one path of a Recommend request and the two kinds of models that it serves."""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING
+
+import numpy as np
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator, Mapping
+
+    from trilith.base.arrays import F32, F64, I64, U64, Bool
+    from trilith.model.recommender.exposure import Outcomes
+    from trilith.serving import predict_pb2 as pb
+    from trilith.serving.exploration.policies import Policy, SlateRequest
+    from trilith.serving.predict.query import Query
+    from trilith.serving.recommend.filters import AttributeFilter
+    from trilith.serving.recommend.keeper import CatalogKeeper
+    from trilith.serving.recommend.messages import TopItems
+
+DEFAULT_K = 10
+
+
+@dataclass(slots=True)
+class Search:
+    """A validated request, and what its selection has found so far.
+
+    excluded: The identities of the items that the request excludes, including those of earlier pages.
+    slate: The settings for choosing by a policy, or None if the best k are returned.
+    seed: Seeds the random draws of the sources and the trials, as uint64[1].
+    kept, unwanted: If caps left the last slate short, its items, and filters against the values that are used up.
+    """
+
+    request: pb.RecommendRequest
+    context: Query
+    k: int
+    filters: list[AttributeFilter]
+    excluded: I64
+    slate: SlateRequest | None
+    seed: U64
+    kept: U64 = field(default_factory=lambda: np.empty(0, np.uint64))
+    unwanted: list[AttributeFilter] = field(default_factory=list)
+
+
+class Shortlist(ABC):
+    """The ranked candidates of a request.
+
+    fids: Their feature IDs. allowed: The indices of those that may be shown, best first if no policy chooses.
+    scores, are_logits, deviations: What a policy chooses by. The scores include the demotion of ignored items.
+    outcomes, on_trial: With selection rules, the candidates' views and clicks, and a mask of those on trial.
+    """
+
+    fids: U64
+    allowed: I64
+    scores: F32
+    are_logits = True
+    deviations: F64 | None = None
+    outcomes: Outcomes | None = None
+    on_trial: Bool | None = None
+
+    @abstractmethod
+    def attributes(self) -> Mapping[str, F64]:
+        """Return the candidates' attributes, as filters read them."""
+
+    def confirm(self, best: I64) -> bool:
+        """Return whether the selected candidates can be returned. If not, `allowed` has shrunk."""
+        del best
+        return True
+
+    @abstractmethod
+    def response(self, best: I64) -> TopItems:
+        """Return the selected candidates, with their predictions and reasons."""
+
+
+class Retriever(ABC):
+    """Finds, filters and ranks the candidates of requests for one model. Thread-safe.
+
+    keeper: The catalog of all items. needs_catalog: Whether every request needs it.
+    before_scan: Called before a request reads the catalog, if only some requests do.
+    """
+
+    keeper: CatalogKeeper
+    needs_catalog: bool
+    before_scan: Callable[[], None]
+
+    @property
+    @abstractmethod
+    def default_policy(self) -> Policy | None:
+        """The policy of requests that name none, or None if they get the best k."""
+
+    @abstractmethod
+    def shortlists(self, search: Search) -> Iterator[Shortlist]:
+        """Yield a shortlist, and another one each time that the last had too few items for the slate."""
+
+    @abstractmethod
+    def warm_up(self) -> None:
+        """Call each kernel once, so that no request waits for compilation."""

@@ -1,0 +1,50 @@
+"""Remember the inputs with which a feed's Model has recommended items, in place of a server's impression log."""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from typing import TYPE_CHECKING
+
+import numpy as np
+
+from trilith.model.arrow import without
+from trilith.model.packed import pack
+from trilith.model.values import texts
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from trilith.base.arrays import F32
+    from trilith.model.arrow import Column
+
+# About 30 MB. An impression that is forgotten trains on the inputs that its request would have now.
+_MOST_ITEMS = 100_000
+
+
+class ServedInputs:
+    """The inputs of the latest responses, by request ID. `column` is the name of their packed column."""
+
+    def __init__(self, column: str, width: int) -> None:
+        self.column, self._width, self._items = column, width, 0
+        self._requests: OrderedDict[str, tuple[Sequence[str], F32]] = OrderedDict()
+
+    def __bool__(self) -> bool:
+        return bool(self._requests)
+
+    def add(self, request_id: str, items: Sequence[str], inputs: F32) -> None:
+        self._items += len(items) - len(self._requests.pop(request_id, ((),))[0])
+        self._requests[request_id] = items, inputs
+        while self._items > _MOST_ITEMS:
+            self._items -= len(self._requests.popitem(last=False)[1][0])
+
+    def of(self, request_ids: Column, items: Column) -> Column:
+        """Return the packed inputs of some records, with null for those that match no response."""
+        values, is_lacking = (
+            np.zeros((len(items), self._width), np.float32),
+            np.ones(len(items), np.bool_),
+        )
+        pairs = zip(texts(request_ids)[0].to_pylist(), texts(items)[0].to_pylist(), strict=True)
+        for row, (request_id, item) in enumerate(pairs):
+            if (served := self._requests.get(request_id or "")) and item in served[0]:
+                values[row], is_lacking[row] = served[1][served[0].index(item)], False
+        return without(pack(values), is_lacking)

@@ -1,0 +1,143 @@
+"""Count a batch's views and clicks for the selection rules, and train a feed's click model (ADR 0131)."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+import numpy as np
+
+from trilith.model.features.entries import identities
+from trilith.model.recommender.clicks import CLICKS
+from trilith.model.recommender.exposure import Shown, view_weights
+from trilith.model.recommender.feed_sources import Feedback, FeedSource
+from trilith.model.recommender.impressions import CLICK, INPUTS, POSITION
+from trilith.model.recommender.ranker import RANKER
+from trilith.model.recommender.requests import Requests
+from trilith.model.recommender.tables import USERS
+from trilith.model.recommender.updates import joined_updates
+from trilith.ps.client import RoutingClient
+from trilith.worker.learners import ForwardingLearner
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping
+
+    from trilith.base.arrays import F32, I64, U64
+    from trilith.model.features.enricher import Pull
+    from trilith.model.recommender.exposure import Exposure
+    from trilith.model.recommender.retrieval import Retrieval
+    from trilith.ps.messages import StateUpdate
+    from trilith.worker.learners import Learner, Ready
+    from trilith.worker.stream.preparation import CountedExamples, Prepared
+
+_US = 1_000_000
+
+
+def shown_in(seen: CountedExamples, users: U64, items: U64) -> Shown:
+    """Return the views and clicks of the counted records. With a joiner, they are separate records."""
+    batch = seen.batch
+    assert batch.labels is not None  # noqa: S101  # it is a training batch
+    assert batch.impressions is not None  # noqa: S101  # the job has selection rules
+    is_impression = ~np.isnan(batch.impressions[:, CLICK])
+    is_view = is_impression if seen.views is None else is_impression & seen.views
+    views = np.where(is_view, view_weights(batch.impressions[:, POSITION]), np.float32(0))
+    is_click = is_impression & (batch.labels.reshape(batch.size, -1)[:, 0] > 0)
+    return Shown(users, items, batch.event_ts_us, views, is_click.astype(np.float32))
+
+
+class ExposureLearner(ForwardingLearner):
+    """A Learner wrapper that counts views and clicks for the selection rules of a model with embeddings."""
+
+    def __init__(
+        self, learner: Learner, client: RoutingClient, exposure: Exposure, item: str
+    ) -> None:
+        super().__init__(learner)
+        # A client is not thread-safe, and the inner learner may have a second thread.
+        self._pull, self._exposure, self._item = RoutingClient(client.shards).pull, exposure, item
+        # With pipelining, the shards' count lacks the arrivals of the batches in flight.
+        self._arrivals = 0
+
+    def offer(self, ready: Ready) -> None:
+        seen, state = ready.prepared.seen, ready.state
+        if seen is not None and seen.batch.size:
+            names = self._exposure.rules.user or self._item, self._item
+            shown = shown_in(seen, *(seen.batch.columns[name].fids for name in names))
+            counted = self._exposure.count(shown, self._pull, self._arrivals)
+            self._arrivals = counted.arrivals
+            state = state._replace(updates={**state.updates, **counted.updates})
+        self._learner.offer(ready._replace(state=state))
+
+
+def feed_updates(
+    retrieval: Retrieval, seen: CountedExamples, users: U64, items: U64, pull: Pull
+) -> dict[str, StateUpdate]:
+    """Return the updates of a feed's own state for the counted records."""
+    assert retrieval.state.exposure is not None  # noqa: S101  # the caller has a feed
+    shown = shown_in(seen, users, items)
+    counted = retrieval.state.exposure.count(shown, pull)
+    feedback = Feedback(seen.batch, shown, counted.items, counted.outcomes)
+    sources = (one for one in retrieval.sources if isinstance(one, FeedSource))
+    return joined_updates(counted.updates, *(one.feedback_updates(feedback) for one in sources))
+
+
+def click_step(
+    retrieval: Retrieval,
+    prepared: Prepared,
+    users: U64,
+    items: U64,
+    dense: Mapping[str, F32],
+    pull: Pull,
+) -> tuple[F32, dict[str, F32]]:
+    """Predict a batch's impressions, and return the predictions with the push that trains the click model.
+
+    An impression without logged inputs gets those that a request would have now, unless the state already has
+    its click. Then it does not train, and its prediction is NaN, like that of a record that is no impression.
+    """
+    batch, seen, clicks = prepared.batch, prepared.seen, retrieval.clicks
+    assert batch.impressions is not None  # noqa: S101  # the caller has a feed
+    assert clicks is not None  # noqa: S101
+    labels, inputs = batch.impressions[:, CLICK], batch.impressions[:, INPUTS:].copy()
+    is_lacking = ~np.isnan(labels) & np.isnan(inputs).all(axis=1)
+    if seen is not None:
+        rows = np.flatnonzero(
+            is_lacking if seen.learned is None else is_lacking & (seen.learned >= 0)
+        )
+        if len(rows):
+            inputs[rows] = _current_inputs(retrieval, prepared, rows, users, items, dense, pull)
+    rows = np.flatnonzero(~np.isnan(labels) & ~np.isnan(inputs).all(axis=1))
+    predictions = np.full(batch.size, np.nan, np.float32)
+    if not len(rows):
+        return predictions, {}
+    inputs = clicks.at(inputs[rows], batch.impressions[rows, POSITION])
+    predictions[rows] = clicks.probabilities(dense[CLICKS], inputs)
+    return predictions, {CLICKS: clicks.examples(inputs, labels[rows])}
+
+
+def _current_inputs(
+    retrieval: Retrieval,
+    prepared: Prepared,
+    rows: I64,
+    users: U64,
+    items: U64,
+    dense: Mapping[str, F32],
+    pull: Pull,
+) -> F32:
+    """Retrieve for the slates of some impressions, and return their inputs, or NaN where there are none."""
+    users, wanted, times_us = users[rows], identities(items[rows]), prepared.batch.event_ts_us[rows]
+    slates = prepared.records.slate_starts[rows]
+    is_next = (users[1:] != users[:-1]) | ((np.diff(times_us) != 0) & (np.diff(slates) != 0))
+    firsts, owners = np.flatnonzero(np.append(True, is_next)), np.append(0, np.cumsum(is_next))
+    places = np.arange(len(rows)) - firsts[owners]
+    extra = np.full((len(firsts), places.max() + 1), -1)
+    extra[owners, places] = wanted
+    own = users[firsts]
+    requests = Requests.of(own, times_us[firsts] / _US, pull({USERS: own})[USERS])
+    contexts = retrieval.state.contexts_in(prepared.batch)[rows[firsts]]
+    requests = retrieval.in_feed(requests, contexts, pull)
+    found = retrieval.retrieve(requests, extra.shape[1], pull, extra=extra)
+    inputs = retrieval.click_inputs(found, retrieval.ranker.scores(dense[RANKER], found.x))
+    at, candidates = found.listed.find(owners, wanted)
+    # A history that is later than the impression may hold its click.
+    in_time = (requests.times_s[:, 0] <= requests.now_s)[owners[at]]
+    current = np.full((len(rows), inputs.shape[1]), np.nan, np.float32)
+    current[at[in_time]] = inputs[candidates[in_time]]
+    return current
