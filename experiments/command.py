@@ -6,6 +6,7 @@
     python -m experiments all --docs          also update docs/reference/evidence.md
     python -m experiments recommend --only globo rules trilith    select logs and methods
     python -m experiments bandit --only change letter trilith vw  select scenarios, worlds and agents
+    python -m experiments feed --only pure news-warm trilith      the same for feeds
 
 Each experiment writes NAME.md, NAME.json and NAME.png. Install the `experiments` extra, and set TRILITH_DATA to the public datasets.
 If an experiment fails, the others still run, and the exit code is 1.
@@ -44,6 +45,7 @@ CLAIMS = {
     "workers": "model quality with 1 to 32 workers",
     "forgetting": "how much forgetting replay prevents",
     "bandit": "clicks earned in a closed loop, versus Vowpal Wabbit and linear bandits",
+    "feed": "clicks earned by a feed, versus popularity, item-to-item rules and two stages with LightGBM",
 }
 PAGE = Path(__file__).resolve().parents[1] / "docs" / "reference" / "evidence.md"
 
@@ -66,10 +68,17 @@ def _parser() -> argparse.ArgumentParser:
     sizes.add_argument("--full", action="store_true", help="use full datasets and ten seeds")
     sizes.add_argument("--quick", action="store_true", help="run a small smoke test")
     parser.add_argument(
-        "--seeds", type=int, metavar="N", help="number of seeds, at least 2 (default: 5; bandit: 3)"
+        "--seeds",
+        type=int,
+        metavar="N",
+        help="number of seeds, at least 2 (default: 5; bandit and feed: 3)",
     )
     parser.add_argument(
-        "--only", nargs="+", default=[], metavar="PART", help="parts of recommend or bandit to run"
+        "--only",
+        nargs="+",
+        default=[],
+        metavar="PART",
+        help="parts of recommend, bandit or feed to run",
     )
     parser.add_argument("--out", type=Path, default=Path("runs/experiments"), metavar="FOLDER")
     parser.add_argument(
@@ -97,8 +106,8 @@ def main(*names: str) -> None:
     given = parser.parse_args([*names, *sys.argv[1:]])
     if given.seeds is not None and given.seeds < 2:
         parser.error("--seeds must be at least 2 to compute a confidence interval")
-    if given.only and (given.names not in (["recommend"], ["bandit"]) or given.docs):
-        parser.error("--only applies to either recommend or bandit alone, and without --docs")
+    if given.only and (given.names not in (["recommend"], ["bandit"], ["feed"]) or given.docs):
+        parser.error("--only applies to recommend, bandit or feed alone, and without --docs")
     effort = Effort(range(0), "full" if given.full else "quick" if given.quick else "usual")
     options = effort.of(" --quick", "", " --full") + (
         f" --seeds {given.seeds}" if given.seeds else ""
@@ -107,7 +116,8 @@ def main(*names: str) -> None:
     ends = []
     for name in CLAIMS if "all" in given.names else given.names:
         began_s, end = time.monotonic(), "done"
-        seeds = range(1, 1 + (given.seeds or effort.of(2, 3 if name == "bandit" else 5, 10)))
+        usual = 3 if name in ("bandit", "feed") else 5
+        seeds = range(1, 1 + (given.seeds or effort.of(2, usual, 10)))
         effort = Effort(seeds, effort.size, tuple(given.only), given.out / "cache")
         try:
             run(name, effort, f"{parser.prog} {name}{options}", given.out, docs=given.docs)
