@@ -82,7 +82,7 @@ def is_feedback(stream: str, records: pa.RecordBatch, rules: StreamRules | None)
     if rules is None or stream != ("actions" if rules.join is None else rules.join.actions):
         return False
     has_others = {*records.schema.names} - {REQUEST, ITEM, ITEMS, ACTION, VALUE, TIME}
-    return not (has_others or _updates(records, rules.updates, _missing(records, ACTION)).any())
+    return not (has_others or _updates(records, rules.updates, _missing(records, REQUEST)).any())
 
 
 def _meant_stream(stream: str, records: pa.RecordBatch, rules: StreamRules) -> str | None:
@@ -211,7 +211,8 @@ def _of_actions(
 ) -> Iterator[UnusableRecords]:
     joined = ~_is_action(records, rules.other_actions)
     missing = _missing(records, ACTION)
-    is_update = _updates(records, updates, missing)
+    # A feed's outside event may have its type in the column of the action.
+    is_update = _updates(records, updates, _missing(records, REQUEST))
     for one in _of_joined(records, rules, now_us, joined):
         # A catalog update needs no request ID, but a valid time.
         yield one._replace(rows=one.rows & ~is_update) if one.reason.startswith(REQUEST) else one
