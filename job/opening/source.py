@@ -36,6 +36,7 @@ from trilith.job.schema.live_sources import EmbeddedLogSource, KafkaSourceSectio
 from trilith.job.schema.sources import MovieLensSource, MovieTweetingsSource, ParquetSource
 from trilith.model.arrow import is_list
 from trilith.model.event_time import EventTimeSpec
+from trilith.model.models.recommender import RecommenderModel
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
@@ -273,12 +274,20 @@ def _check_columns(
     """Raise JobFileError if the job reads a column that no record of a non-empty stream has.
 
     If the stream comes from logged impressions, feature columns are not checked, because clients may omit
-    features.
+    features. Attributes may come from the history alone, and a feed's impressions have no type or guest.
     """
-    sent: set[str] = set()
-    if job.settings.join is not None and job.settings.serve.impressions is not None:
-        sent = {getattr(one, "column", None) or one.name for one in job.settings.features}
-        sent.update(name for one in (job.settings.computed or {}).values() for name in one.of)
+    settings, model = job.settings, job.settings.model
+    columns_of = {one.name: getattr(one, "column", None) or one.name for one in settings.features}
+    sent: set[str | None] = set()
+    if settings.join is not None and settings.serve.impressions is not None:
+        sent.update(columns_of.values())
+        sent.update(name for one in (settings.computed or {}).values() for name in one.of)
+    if settings.stages is not None:
+        sent.update(
+            columns_of[one.name] for one in settings.features if getattr(one, "attribute_of", None)
+        )
+    if isinstance(model, RecommenderModel) and settings.label is not None:
+        sent |= {model.event, columns_of.get(model.guest or "")}
     missing = [
         name
         for name in columns
