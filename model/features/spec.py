@@ -171,7 +171,10 @@ class FeatureSpec:
     @property
     def counts_actions(self) -> bool:
         """Whether views and actions update count and history features at once, before labels are joined."""
-        return not self.counted_numbers and (self.is_tallied or not self.served_columns)
+        # A challenger's selection rules need clicks at once too, and attributes cannot leak a label.
+        logged = (own for one in self.enrichers if one.served_columns for own in one.features)
+        is_safe = all(self.selection is not None and one.attribute_of for one in logged)
+        return not self.counted_numbers and (self.is_tallied or is_safe)
 
     @property
     def logged(self) -> tuple[str, ...]:
