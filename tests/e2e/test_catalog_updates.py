@@ -106,10 +106,9 @@ def test_a_rare_filter_finds_items_that_no_source_proposes(tmp_path) -> None:
 
 
 def test_updates_train_nothing_and_mistakes_are_quarantined(tmp_path) -> None:
-    updates = [{"item": "i1", "stock": False}, {"item": "i2", "look": [0, 3, 0]}]
+    updates = [{"item": "i1", "stock": False}, {"item": "i2", "look": [0, 3, 0]}, {"item": "i1"}]
     mistakes = [
         {"user": 1, "item": "i1", "stock": True},
-        {"item": "i1"},
         {"stock": True},
         {"item": "i1", "price": "dear"},
         {"item": "undefined", "price": 1},
@@ -124,8 +123,8 @@ def test_updates_train_nothing_and_mistakes_are_quarantined(tmp_path) -> None:
         whole = [{**one, "look": [1, 0, 0], "user": None} for one in clicks(5)]
         found.append(predictor.predict(query(predictor, {"user": 1}, whole)).probabilities)
     np.testing.assert_array_equal(*found)
-    assert (progress.examples, progress.catalog_updates) == (100, 2)
-    assert sorted(progress.quarantined.values()) == [1, 1, 1, 3]
+    assert (progress.examples, progress.catalog_updates) == (100, 3)
+    assert sorted(progress.quarantined.values()) == [1, 1, 1, 2]
     batch = predictor.batch_of(query(predictor, {}, [{"item": "i2"}]))
     assert batch.dense[0, predictor.spec.layout.spans["look"]].tolist() == [0, 1, 0]
 
