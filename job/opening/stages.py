@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, NoReturn
 from trilith.base.units import timestamp_us
 from trilith.ingest.errors import SourceError
 from trilith.ingest.sources.drawn_negatives import with_negatives
+from trilith.ingest.sources.item_list import ItemList
 from trilith.ingest.sources.staged import AbsentHistory, StagedSource, newest_event_time
 from trilith.job.opening.source import open_source
 from trilith.job.recipe.examples import drawn_items, event_time_of, feature_spec, update_rule
@@ -65,6 +66,11 @@ def open_staged(
     past, of_past = _as_source(job, section), _HistoryErrors(job.document)
 
     def open_history(wanted: Sequence[str], also: Sequence[str] = ()) -> Source:
+        if section.catalog and until_us is not None:
+            item = _item_columns(past, of_past)
+            others = [name for name in (*wanted, *also) if name not in (*item, event_time.column)]
+            items = open_source(past, item, of_past, also=others, events_at=events_at)
+            return ItemList(items, wanted, event_time.column, until_us - 1)
         return open_with_negatives(
             past, wanted, of_past, also=also, follow=False, events_at=events_at
         )
@@ -86,7 +92,7 @@ def open_staged(
 
 def check_stages(job: LoadedJob, errors: ErrorLocations) -> EventTimeSpec:
     """Validate the `stages` section, and return the event time settings. Raises JobFileError."""
-    settings, section = job.settings, job.settings.stages
+    section = job.settings.stages
     assert section is not None  # noqa: S101  # else there is nothing to check
     event_time = event_time_of(job, errors)
     assert not isinstance(event_time, OffsetClock)  # noqa: S101  # the compatibility table rejects this
@@ -97,7 +103,10 @@ def check_stages(job: LoadedJob, errors: ErrorLocations) -> EventTimeSpec:
             "the history has its event time in another column than source; add event_time: {column: "
             "...}, which applies to both",
         )
-    feature_spec(past, feature_slots(settings.features, None), _HistoryErrors(job.document))
+    if not _item_columns(past, _HistoryErrors(job.document)) and section.catalog:
+        errors.reject(("stages", "catalog"), "the job recommends no items; set serve.recommend")
+    if section.catalog and section.until is None:
+        errors.reject(("stages", "catalog"), "a list of items has no times; set stages.until")
     if _is_same_stream(section, job):
         errors.reject(
             _HISTORY,
@@ -108,6 +117,12 @@ def check_stages(job: LoadedJob, errors: ErrorLocations) -> EventTimeSpec:
     if since_us is not None and until_us is not None and since_us >= until_us:
         errors.reject(("stages", "since"), "stages.since is not before until, so history is empty")
     return event_time
+
+
+def _item_columns(job: LoadedJob, errors: ErrorLocations) -> list[str]:
+    """Validate the job's features, and return the columns of the item that it recommends, if any."""
+    spec = feature_spec(job, feature_slots(job.settings.features, None), errors)
+    return [name for one in spec.features if one.name == spec.recommended for name in one.columns]
 
 
 def _as_source(job: LoadedJob, section: StagesSection) -> LoadedJob:

@@ -190,6 +190,12 @@ class StagesSection(PydanticSection):
         "2026-12-01T00:00:00Z",
         default=None,
     )
+    catalog: bool = key(
+        "Whether the history is a list of the items to recommend. It then needs only the item's column "
+        "and any attributes, and its records are dated just before `until`, which must be set.",
+        True,
+        default=False,
+    )
     passes: int = key(
         "Maximum number of passes over the history. Only the first pass counts toward metrics.",
         2,
