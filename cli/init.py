@@ -139,11 +139,13 @@ def init(
     The command infers the format, label, event time, features and model from a sample, and reports each guess.
     It leaves out columns that leak the label, as well as constants and row IDs.
     A log without a label, such as purchases, gets a recommender.
+    With --online, such a log or a list of items gets a feed, which also trains on what it shows.
 
     \b
     Examples:
       trilith init clicks.csv --label clicked && trilith train job.yaml
       trilith init purchases.csv --online && trilith serve job.yaml
+      trilith init items.csv --online && trilith serve job.yaml
       trilith init ratings.dat --model recommender
       trilith init ratings.dat --label rating --positive-if '>= 5' -o ratings.yaml
       trilith init 'logs/*.parquet' --time shown_at --kind zip=categorical --drop score
@@ -187,6 +189,7 @@ def init(
         event=event,
         weights=dict(map(_weight, weight or ())),
         repeats=repeats,
+        online=online,
     )
     with exit_codes(printable_url(data), as_json=as_json):
         if output.exists() and not force:
@@ -201,7 +204,7 @@ def init(
         draft = job_text.placed(draft, data, output.parent, name)
         if online:
             draft = job_text.closed_loop(draft, name, window, SystemClock().now_us())
-        if "join" in draft.sections:
+        if online and draft.label is not None:
             draft = exploring(draft, options, places)
         elif places > 1:
             raise InitError("--places needs --online and a label; leave it out")
@@ -236,12 +239,7 @@ def _show(draft: Draft, output: Path, notes: list[str], command: str) -> None:
     from rich.text import Text
 
     from trilith.cli.terminal.console import console
-    from trilith.tools.init.job_text import (
-        feature_runs,
-        feedback_example,
-        left_out_lines,
-        request_example,
-    )
+    from trilith.tools.init.job_text import examples, feature_runs, left_out_lines
 
     screen = console()
 
@@ -289,10 +287,9 @@ def _show(draft: Draft, output: Path, notes: list[str], command: str) -> None:
     if "bandit" in sections:
         line("bandit", f"{settings(sections['bandit'])}: {reasons['bandit']}")
     if "join" in sections:
-        line("request", request_example(draft))
-        line("feedback", reasons["join"])
-    if "events" in sections:
-        line("" if "join" in sections else "events", feedback_example(draft))
+        line("join", reasons["join"])
+    for keyword, _, call in examples(draft):
+        line(keyword, call)
     for note in notes:
         line("note", note)
     screen.print(f"\nWrote {output}. Next: {command}", soft_wrap=True)

@@ -19,6 +19,7 @@ from tests.web import Web
 from trilith.base.clock import SystemClock
 from trilith.cli.app import app
 from trilith.job import load_job
+from trilith.job.errors import JobFileError
 from trilith.job.planner import resolve
 
 pytestmark = pytest.mark.system
@@ -176,12 +177,15 @@ def test_a_closed_loop_logs_shown_items_corrects_for_position_and_explores():
     assert job("--model=fm")["serve"]["uncertainty"]
 
 
-def test_a_recommender_trains_on_its_log_and_then_on_events():
+def test_a_log_with_a_reserved_column_gets_a_recommender_that_trains_on_events():
     runpy.run_path("examples/purchases.py", run_name="__main__")
-    lines = Path("examples/data/purchases.csv").read_text().splitlines()[:2_001]
-    Path("purchases.csv").write_text("\n".join(lines))
+    head, *lines = Path("examples/data/purchases.csv").read_text().splitlines()[:2_001]
+    Path("purchases.csv").write_text(
+        "\n".join([f"{head},position", *(f"{one},0" for one in lines)])
+    )
     report = json.loads(run("init", "purchases.csv", "--online", "--json").stdout)
-    assert report["job"]["model"]["kind"] == "recommender"
+    assert "label" not in report["job"]
+    assert any("a feed reserves the name position" in note for note in report["notes"])
     ports = [("serve", "listen"), ("serve", "http"), ("events", "listen")]
     plan = resolve(load_job("job.yaml", changes=dict.fromkeys(ports, "127.0.0.1:0")), follow=True)
     with serving(plan) as running:
@@ -195,3 +199,38 @@ def test_a_recommender_trains_on_its_log_and_then_on_events():
             return web.ask("/v1/recommend", {"context": {"customer": "USER"}}).body.get("reasons")
 
         until(lambda: "after tent" in (reasons() or ()), "the event is in the user's history")
+
+
+@pytest.mark.parametrize(
+    ("text", "options", "features"),
+    [
+        ("sku\nlamp\ndesk chair\nrug\n", [], ["user", "sku"]),
+        ("lamp\nchair\nrug\n", ["--user=reader"], ["reader", "item"]),
+        ("7\n8\n9\n", [], ["user", "item"]),
+        ("id,title,genres\n1,Up,a|b\n2,Heat,a|c\n3,Big,b|c\n", [], ["user", "id", "genres"]),
+        (
+            "ref,in_stock\na,1\nb,0\nc,1\n",
+            ["--item=ref", "--model=recommender"],
+            ["user", "ref", "in_stock"],
+        ),
+    ],
+)
+def test_a_list_of_items_becomes_the_catalog_of_a_feed(text, options, features):
+    Path("items.csv").write_text(text)
+    job = json.loads(run("init", "items.csv", "--online", "--json", *options).stdout)["job"]
+    assert [one["name"] for one in job["features"]] == features
+    assert (job["label"], job["features"][0]["ttl"]) == ({"column": "click"}, "365d")
+    source = resolve(load_job("job.yaml"), follow=True).source
+    [history] = (name for name in source.partitions() if source.of([name]).stage == "history")
+    assert sum(len(chunk.offsets) for chunk in source.read(history, 0)) == 3
+
+
+def test_a_catalog_needs_a_time_and_a_recommended_item():
+    Path("items.csv").write_text("item\nlamp\nrug\n")
+    run("init", "items.csv", "--online")
+    for change, message in (
+        ({("stages", "until"): None}, "set stages.until"),
+        ({("model",): {"kind": "fm"}}, "set serve.recommend"),
+    ):
+        with pytest.raises(JobFileError, match=message):
+            resolve(load_job("job.yaml", changes=change))

@@ -67,9 +67,15 @@ def draft_job(path: str, options: Options) -> Draft:
             return RecommenderDrafter(sample, columns, options).draft(are_named=are_named)
         except NoIdsError:
             raise NoLabelError(
-                f"{error}. For a log of positive events, such as purchases, give --user and --item"
+                f"{error}. For a log of positive events, such as purchases, give --user and --item. "
+                "For a list of items, give --online and --item"
             ) from None
-    return _LabelDrafter(sample, columns, label, options).draft()
+    draft = _LabelDrafter(sample, columns, label, options).draft()
+    may_be_list = options.online and not options.wants_label and not label.explode
+    if may_be_list and RecommenderDrafter(sample, columns, options).listed_item() is not None:
+        note = "if the file is a list of items without a label, give --model recommender"
+        return replace(draft, notes=[*draft.notes, note])
+    return draft
 
 
 def with_pairs(draft: Draft) -> Draft:

@@ -38,6 +38,7 @@ class Options:
     time: The event time column, or "none".
     kinds: Feature kinds by column. These columns are kept, like those in `keep`.
     weights: A recommender's weights by type of event.
+    online: Whether the job will serve, and so may start from a list of items.
     """
 
     source: FormatOptions = field(default_factory=FormatOptions)
@@ -56,6 +57,7 @@ class Options:
     event: str | None = None
     weights: Mapping[str, float] = field(default_factory=dict)
     repeats: bool | None = None
+    online: bool = False
 
     @property
     def wants_recommender(self) -> bool:
@@ -83,8 +85,9 @@ class Draft:
 
     sections: Top-level sections of the job file. reasons: The reason for each section, by its key.
     label: None for a recommender.
-    newest_us: The latest sampled event time, or None if the events have no dates.
+    oldest_us, newest_us: The earliest and latest sampled event times, or None if the events have no dates.
     item: The column that identifies a candidate, if known.
+    is_catalog: Whether the data is a list of items, not of events.
     """
 
     sample: Sample
@@ -96,6 +99,8 @@ class Draft:
     newest_us: int | None
     item: str | None
     notes: Sequence[str]
+    oldest_us: int | None = None
+    is_catalog: bool = False
 
 
 class Drafter:
@@ -113,7 +118,7 @@ class Drafter:
     def _drafted(
         self, time: Times | None, features: Sequence[Feature], label: Label | None, item: str | None
     ) -> Draft:
-        newest_us = int(time.valid.max()) if time is not None and time.is_calendar else None
+        dates = time.valid if time is not None and time.is_calendar else None
         sections = self._sections | ({"train": self._train} if self._train else {})
         return Draft(
             self._sample,
@@ -122,9 +127,10 @@ class Drafter:
             features,
             self._left_out,
             label,
-            newest_us,
+            None if dates is None else int(dates.max()),
             item,
             self._notes,
+            None if dates is None else int(dates.min()),
         )
 
     def _event_time(self) -> Times | None:

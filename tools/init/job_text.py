@@ -13,8 +13,9 @@ from pathlib import Path, PurePosixPath
 from typing import TYPE_CHECKING, Any
 
 from trilith.base.redaction import printable_url
+from trilith.ingest.joiner.spec import ACTION, REQUEST, TIME
 from trilith.job.schema.document import without_variables
-from trilith.serving.server.impressions import ITEM, RESERVED
+from trilith.serving.server.impressions import ITEM, POSITION, RESERVED
 from trilith.tools.init.drafter import LeftOut
 from trilith.tools.init.errors import InitError
 from trilith.tools.init.exploration import request_body
@@ -40,10 +41,14 @@ _ORDER = (
 )
 _CLICKS = frozenset({"click", "clicked", "clk", "isclick"})
 _SERVE: dict[str, Any] = {"listen": "127.0.0.1:8500", "http": "127.0.0.1:8080"}
-_EVENTS_ADDRESS, _STREAM = "127.0.0.1:8600", "interactions"
+_EVENTS_ADDRESS = "127.0.0.1:8600"
+# Clients of released recommenders send their events to this stream, so a feed takes its actions from it.
+_STREAM = "interactions"
+_CLICK = "click"
 # The formats of the `date` command for the units of an event time.
 _DATE_FORMATS = {"auto": "%FT%TZ", "s": "%s", "ms": "%s000", "us": "%s000000", "ns": "%s000000000"}
 _SECOND_US = 1_000_000
+_YEAR_US = 365 * 86_400 * _SECOND_US
 _COMMENT_AT, _WIDTH = 48, 110
 
 
@@ -82,10 +87,10 @@ def closed_loop(draft: Draft, name: str, window: str, now_us: int) -> Draft:
     """Turn a placed draft into a job that serves, joins feedback within `window`, and trains on it.
 
     The job starts from the data if that has the columns of the joined examples and a calendar time.
-    A recommender trains on the events that it is sent, so it needs no join.
+    A recommender becomes a feed.
     """
     if draft.label is None:
-        return _online_recommender(draft, name, now_us)
+        return _online_recommender(draft, name, window, now_us)
     sections, reasons, notes = dict(draft.sections), dict(draft.reasons), list(draft.notes)
     features, left_out = [], list(draft.left_out)
     for one in draft.features:
@@ -141,9 +146,17 @@ def closed_loop(draft: Draft, name: str, window: str, now_us: int) -> Draft:
     )
 
 
-def _online_recommender(draft: Draft, name: str, now_us: int) -> Draft:
+def _online_recommender(draft: Draft, name: str, window: str, now_us: int) -> Draft:
     sections, reasons, notes = dict(draft.sections), dict(draft.reasons), list(draft.notes)
-    if draft.newest_us is not None:
+    if draft.is_catalog:
+        sections["stages"] = {
+            "history": sections["source"],
+            "catalog": True,
+            "until": _date(now_us),
+        }
+        sections["event_time"] = {"column": TIME, "unit": "us"}
+        reasons |= {"stages": "start with these items", "event_time": "when each event arrives"}
+    elif draft.newest_us is not None:
         _add_history(draft, now_us, sections, reasons, notes)
     else:
         del sections["event_time"], reasons["event_time"]
@@ -158,7 +171,59 @@ def _online_recommender(draft: Draft, name: str, now_us: int) -> Draft:
         "events": {"path": events, "listen": _EVENTS_ADDRESS},
     }
     reasons |= {"source": "the events that you send", "events": "accept and store events"}
-    return replace(draft, sections=sections, reasons=reasons, notes=notes)
+    if not (taken := _reserved_by_feeds(draft)):
+        sections |= {
+            "source": {"format": "log", "path": f"{events}/examples"},
+            "label": {"column": _CLICK},
+            "serve": _SERVE | {"impressions": {}},
+            "join": {"actions": _STREAM, "labels": {_CLICK: {"window": window}}},
+        }
+        reasons |= {
+            "source": "the joined examples",
+            "label": "also train on the items that were shown",
+            "serve": "add random_share: 0.05 to measure the lift over random",
+            "serve.impressions": "log the shown items",
+            "events": "impressions, feedback and examples",
+            "join": f"a click counts for {window} after its impression",
+            "join.actions": f'in Python: trilith.Client(..., actions="{_STREAM}")',
+        }
+    elif draft.is_catalog:
+        raise InitError(f"a feed reserves the name {', '.join(taken)}; rename the column")
+    else:
+        notes.append(
+            f"a feed reserves the name {', '.join(taken)}, so this job trains on your events alone; rename "
+            "or remove the column to get a feed, which also trains on what it shows"
+        )
+    # The users of an old log must not expire with the first new event.
+    years = 1 + max(round((now_us - (draft.oldest_us or now_us)) / _YEAR_US), 0)
+    users = sections["model"]["user"], sections["model"].get("guest")
+    features = [
+        replace(one, entry=one.entry | {"ttl": f"{365 * years}d"})
+        if one.entry["name"] in users
+        else one
+        for one in draft.features
+    ]
+    return replace(draft, sections=sections, reasons=reasons, features=features, notes=notes)
+
+
+def _reserved_by_feeds(draft: Draft) -> list[str]:
+    """Return the columns that a feed would misread, in the data or in events that look like the data."""
+    event, time = draft.sections["model"].get("event"), draft.sections.get("event_time", {})
+    used = {*_columns(draft).values(), event, time.get("column")} - {TIME}
+    logged = {*RESERVED, ITEM} - {draft.item}
+    # These columns mark a record as an impression or as feedback, even if no feature reads them.
+    marks = {_CLICK, POSITION, REQUEST, ACTION} - {event}
+    if draft.is_catalog:
+        marks &= {*used, _CLICK, POSITION}
+    return sorted((logged & used) | (marks & {*draft.sample.records.schema.names}))
+
+
+def _columns(draft: Draft) -> dict[str, str]:
+    return {one.entry["name"]: one.entry.get("column", one.entry["name"]) for one in draft.features}
+
+
+def _date(time_us: int) -> str:
+    return datetime.fromtimestamp(time_us // _SECOND_US, UTC).isoformat()
 
 
 def _add_history(
@@ -167,8 +232,7 @@ def _add_history(
     assert draft.newest_us is not None  # noqa: S101  # callers check it
     # The history ends before `until`, so the default would skip the events at its newest time.
     until_us = min(now_us, draft.newest_us + _SECOND_US) if draft.sample.is_complete else now_us
-    until = datetime.fromtimestamp(until_us // _SECOND_US, UTC).isoformat()
-    sections["stages"] = {"history": sections["source"], "until": until}
+    sections["stages"] = {"history": sections["source"], "until": _date(until_us)}
     if draft.newest_us >= now_us:
         notes.append("some records are dated in the future, and will be skipped")
     reasons["stages"] = "train on the data first"
@@ -191,40 +255,43 @@ def _joined_label(given: Label, window: str) -> tuple[dict[str, Any], dict[str, 
     return label, {"window": window}, waits
 
 
-def request_example(draft: Draft) -> str:
-    """Return a command that requests a slate from a closed-loop job with a label."""
-    body = shlex.quote(json.dumps(request_body(draft)))
-    return f"curl {draft.sections['serve']['http']}/v1/predict -d {body}"
+def examples(draft: Draft) -> list[tuple[str, str, str]]:
+    """Return the calls to a job that serves, each as a keyword, a description and a command."""
+    if "events" not in draft.sections:
+        return []
 
-
-def feedback_example(draft: Draft) -> str:
-    """Return a command that sends feedback to a closed-loop job, or an event to a recommender."""
-    if draft.label is None:
-        return _event_example(draft)
-    [joined] = draft.sections["join"]["labels"].values()
-    item = "POSITION" if draft.item is None else draft.item.upper()
-    body = {"request_id": "REQUEST_ID", "item": item, "action": joined["action"]}
-    body |= {"value": 5} if "value" in joined else {}
-    return f"curl {draft.sections['serve']['http']}/v1/feedback -d {shlex.quote(json.dumps(body))}"
-
-
-def _event_example(draft: Draft) -> str:
-    model, time = draft.sections["model"], draft.sections.get("event_time")
-    columns = {
-        one.entry["name"]: one.entry.get("column", one.entry["name"]) for one in draft.features
-    }
-    body = {columns[model["user"]]: "USER", columns[model["item"]]: "ITEM"}
-    if "event" in model:
-        body[model["event"]] = max(model["weights"], key=model["weights"].get)
-    if time is not None:
-        body[time["column"]] = "@NOW@"
-    text = shlex.quote(json.dumps(body))
-    if time is not None:
-        form = time.get("format") or _DATE_FORMATS.get(time.get("unit", "auto"))
-        text = text.replace(
-            "@NOW@", f"'\"$(date -u {shlex.quote('+' + form)})\"'" if form else "TIME"
+    def curl(path: str, body: Mapping[str, Any]) -> str:
+        return (
+            f"curl {draft.sections['serve']['http']}/v1/{path} -d {shlex.quote(json.dumps(body))}"
         )
-    return f"curl {draft.sections['serve']['http']}/v1/events/{_STREAM} -d {text}"
+
+    if draft.label is not None:
+        [joined] = draft.sections["join"]["labels"].values()
+        item = "POSITION" if draft.item is None else draft.item.upper()
+        body = {REQUEST: "REQUEST_ID", ITEM: item, ACTION: joined["action"]}
+        body |= {"value": 5} if "value" in joined else {}
+        return [
+            ("request", "Request a slate", curl("predict", request_body(draft))),
+            ("feedback", "Send feedback", curl("feedback", body)),
+        ]
+    model, columns, stream = draft.sections["model"], _columns(draft), f"events/{_STREAM}"
+    user, new = {columns[model["user"]]: "USER"}, {columns[model["item"]]: "ITEM"}
+    event = user | new
+    if "event" in model:
+        event[model["event"]] = max(model["weights"], key=model["weights"].get)
+    if "join" in draft.sections:
+        return [
+            ("request", "Request a slate", curl("recommend", {"context": user, "k": 10})),
+            ("click", "Send a click", curl("feedback", {REQUEST: "REQUEST_ID", ITEM: "ITEM"})),
+            ("new item", "Add an item", curl(stream, new)),
+            ("event", "Send an event from outside the feed", curl(stream, event)),
+        ]
+    if (time := draft.sections.get("event_time")) is None:
+        return [("events", "Send an event", curl(stream, event))]
+    form = time.get("format") or _DATE_FORMATS.get(time.get("unit", "auto"))
+    now = f"'\"$(date -u {shlex.quote('+' + form)})\"'" if form else "TIME"
+    command = curl(stream, event | {time["column"]: "@NOW@"}).replace("@NOW@", now)
+    return [("events", "Send an event", command)]
 
 
 def job_text(draft: Draft, name: str, file: str) -> str:
@@ -233,14 +300,12 @@ def job_text(draft: Draft, name: str, file: str) -> str:
     lines = [
         f"# Written by `trilith init`. Check the guesses, then run: trilith {command} {_one_line(file)}"
     ]
-    if "join" in draft.sections:
-        lines.append(f"# Request a slate: {_one_line(request_example(draft))}")
-        lines.append(
-            "# Set `places` to the number of items that you show, and show the response's `choices` in order."
-        )
-    if "events" in draft.sections:
-        what = "an event" if draft.label is None else "feedback"
-        lines.append(f"# Send {what}: {_one_line(feedback_example(draft))}")
+    for keyword, description, call in examples(draft):
+        lines.append(f"# {description}: {_one_line(call)}")
+        if keyword == "request" and draft.label is not None:
+            lines.append(
+                "# Set `places` to the number of items that you show, and show the response's `choices` in order."
+            )
     lines.append(f"job: {_yaml(name)}")
     for group in _ORDER:
         own: list[str] = []

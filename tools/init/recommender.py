@@ -1,8 +1,10 @@
-"""Draft a recommender for a log of positive events: its user, item, attributes, weights and repeats."""
+"""Draft a recommender for a log of positive events or a list of items: its user, item, attributes, weights and repeats."""
 
 from __future__ import annotations
 
 import re
+from contextlib import suppress
+from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
@@ -63,6 +65,8 @@ _TIME_OF_DAY = re.compile(r"\s*\d\d?:\d\d(:[\d.]+)?\s*([AaPp][Mm])?")
 _MOST_TYPES = 200
 # Users come back to items if at least this share of events is a return.
 _RETURNS = 0.03
+# A list of items may name a few of them twice.
+_DISTINCT = 0.95
 
 
 class RecommenderDrafter(Drafter):
@@ -75,6 +79,8 @@ class RecommenderDrafter(Drafter):
                 "a recommender has no label: leave out either --label, --positive-if, --loss and other "
                 "kinds of --model, or --model recommender, --user, --guest, --event, --weight and --repeats"
             )
+        if self._options.online and (listed := self.listed_item()) is not None:
+            return self._from_items(listed)
         user, item = self._ids(are_named=are_named)
         self._times = {k: one for k, one in self._times.items() if one.column not in (user, item)}
         time = self._event_time()
@@ -106,6 +112,51 @@ class RecommenderDrafter(Drafter):
         is_given = self._options.wants_recommender
         self._reasons["model"] = "as given" if is_given else "the log has no label"
         return self._drafted(time, features, None, item.name)
+
+    def listed_item(self) -> Profile | None:
+        """Return the ID column if the data is a list of items: no column is a user, and the IDs are distinct."""
+        options, free = self._options, [*filter(_may_be_id, self._free([]))]
+        if options.item is not None:
+            item: Profile | None = find_column(self._columns, options.item, "--item")
+        elif len(self._columns) == 1:
+            [item] = self._columns.values()
+        else:
+            certain, likely = _ROLES["item"]
+            item = _best_named(free, [certain]) or next(
+                (one for one in free if [*one.words] == ["id"]), _best_named(free, [likely])
+            )
+        if item is None or item.is_typed_list or item.is_nested or not item.values:
+            return None
+        if options.user is None:
+            has_user = _best_named([one for one in free if one is not item], _ROLES["user"])
+        else:
+            has_user = None
+            with suppress(InitError):
+                has_user = find_column(self._columns, options.user, "--user")
+        return (
+            item
+            if has_user is None and len(item.values) >= _DISTINCT * item.present.sum()
+            else None
+        )
+
+    def _from_items(self, item: Profile) -> Draft:
+        options = self._options
+        if options.event or options.weights or options.guest or options.time not in (None, "none"):
+            raise InitError(
+                "the file is a list of items, so leave out --event, --weight, --guest and --time; if it is a "
+                "log of events, give the column of the user as --user"
+            )
+        user = Feature(
+            {"name": options.user or "user", "kind": "categorical"}, "requests name the user"
+        )
+        features = [user, _id_feature(item, "item")]
+        names = {"user": user.entry["name"], "item": features[1].entry["name"]}
+        features += self._attributes(np.zeros_like(item.present), item, names["item"], [item])
+        self._tolerate(1 - item.present.mean(), "item")
+        self._sections["model"] = {"kind": RECOMMENDER, **names, "repeats": bool(options.repeats)}
+        self._reasons["model"] = "the file is a list of items"
+        self._reasons["model.repeats"] = "whether clicked items may return"
+        return replace(self._drafted(None, features, None, item.name), is_catalog=True)
 
     def _ids(self, *, are_named: bool) -> tuple[Profile, Profile]:
         given = {"user": self._options.user, "item": self._options.item}

@@ -22,6 +22,7 @@ from trilith.ingest.stream.events import EventChunk
 from trilith.model.missing import USUAL
 from trilith.model.numbers import numbers_of
 from trilith.ps.stream import Span
+from trilith.tools.init.columns import ID_WORDS, ITEM_WORDS
 from trilith.tools.init.errors import InitError
 
 if TYPE_CHECKING:
@@ -196,6 +197,8 @@ def _regularity(rows: Sequence[Sequence[str]]) -> tuple[float, int]:
 
 
 def _delimiter(text: str) -> str:
+    if " " not in text.lstrip().partition("\n")[0] and not any(one in text for one in _DELIMITERS):
+        return ","  # one column, such as a list of items
     for choices in (_DELIMITERS, (" ",)):
         found = {one: _regularity(_rows(text, one)) for one in choices}
         best = max(found, key=found.__getitem__)
@@ -208,6 +211,9 @@ def _delimiter(text: str) -> str:
 
 def _is_header(first: Sequence[str], body: Sequence[Sequence[str]]) -> bool:
     """Return whether the first row differs in kind from the rows below it."""
+    if len(first) == 1 and not all(_NUMBER.fullmatch(row[0]) for row in body):
+        word = re.sub(r"[\W_]|(?<=.)id$", "", first[0].lower())
+        return word in ID_WORDS | ITEM_WORDS | {"name", "title", "url"}
     is_data = False
     for at, cell in enumerate(first):
         below = [row[at] for row in body if row[at]]
@@ -226,6 +232,8 @@ def _invented_names(rows: Sequence[Sequence[str]]) -> list[str]:
     """Name the columns of a file without a header. Ratings and Criteo logs get their usual names."""
     width = len(rows[0])
     numbers = [numbers_of(pa.array(cells, pa.string())) for cells in zip(*rows, strict=True)]
+    if width == 1:
+        return ["item"]
     if width == len(CRITEO_COLUMNS) and set(numbers[0].values) <= {0, 1}:
         is_number = [one.unreadable is None or not one.unreadable.any() for one in numbers]
         if all(is_number[:14]) and not any(is_number[14:16]):
