@@ -24,7 +24,7 @@ from trilith.ingest.stream.clock_errors import (
     corrected_times,
     has_jump,
 )
-from trilith.ingest.stream.events import NO_TIME, only_counted, reject_rows
+from trilith.ingest.stream.events import NO_TIME, NOT, counted_as, only_counted, reject_rows
 from trilith.ingest.stream.time_units import wrong_units
 from trilith.model.event_time import OffsetClock
 from trilith.model.features.rows import InputRows
@@ -38,7 +38,7 @@ if TYPE_CHECKING:
     from trilith.ingest.stream.events import EventChunk
     from trilith.model.event_time import EventTimeSpec
 
-    # A chunk, and int64[3, n] with its rows' offsets, event times, and a flag for count-only rows.
+    # A chunk, and int64[3, n] with its rows' offsets, event times, and a flag for examples that waited for labels.
     Read = tuple[EventChunk, I64]
 
 # The merge key of records that precede the first record with a time.
@@ -180,9 +180,9 @@ def timed(
 def _judged(around: I64, first: int, count: int, max_jump_us: int, context: TimeContext) -> I64:
     """Return the event times of `count` records from index `first`; implausible times become negative."""
     own = slice(first, first + count)
-    offsets, times, is_counter = around
+    offsets, times, has_waited = around
     corrected = np.empty_like(times)
-    for rows in _kinds(is_counter):
+    for rows in _kinds(has_waited):
         corrected[rows] = corrected_times(
             offsets[rows], times[rows], min(max_jump_us, LEAST_JUMP_US), context.now_us()
         )
@@ -252,16 +252,16 @@ def _is_long_run(parts: Sequence[I64], max_jump_us: int) -> bool:
     """Return whether these records cover at least _REACH offsets and their event times have no large jump."""
     if not parts or parts[-1][0, -1] - parts[0][0, 0] + 1 < _REACH:
         return False
-    _, times, is_counter = np.concatenate(parts, axis=1)
+    _, times, has_waited = np.concatenate(parts, axis=1)
     jump_us = min(max_jump_us, LEAST_JUMP_US)
     return int(times.max() - times.min()) <= max_jump_us and not any(
-        has_jump(times[rows], jump_us) for rows in _kinds(is_counter)
+        has_jump(times[rows], jump_us) for rows in _kinds(has_waited)
     )
 
 
-def _kinds(is_counter: I64) -> Sequence[Bool | slice]:
-    """Return separate selectors for training examples and count-only rows, whose event times lag differently."""
-    return (is_counter == 0, is_counter == 1) if is_counter.any() else (slice(None),)
+def _kinds(has_waited: I64) -> Sequence[Bool | slice]:
+    """Return separate selectors for joined examples, which lag by the label window, and for all other rows."""
+    return (has_waited == 0, has_waited == 1) if has_waited.any() else (slice(None),)
 
 
 def _latest(witnesses: I64, sequence: I64, max_jump_us: int) -> I64:
@@ -305,8 +305,8 @@ def _read(
     if reasons:
         values = {row: shown(chunk.columns[spec.column][row]) for row in reasons}
         chunk, times = reject_rows(chunk, reasons, values), np.delete(times, list(reasons))
-    is_counter = only_counted(chunk.columns)
-    kinds = np.zeros_like(times) if is_counter is None else is_counter
+    is_tallied = only_counted(chunk.columns) is not None
+    kinds = counted_as(chunk.columns, NOT) if is_tallied else np.zeros_like(times)
     return chunk, np.stack([chunk.offsets, times, kinds])
 
 

@@ -152,6 +152,9 @@ def test_counters_are_compared_with_counters() -> None:
     times[1_000] += 2 * HOUR
     counter = np.where(is_counter, "shown", "not").tolist()
     assert wrong(judged(times, counter=counter)) == [1_000]
+    # The joiner also passes on catalog updates and a feed's outside events at once.
+    counter[500] = counter[1_500] = None
+    assert wrong(judged(times, counter=counter)) == [1_000]
 
 
 def reasons(values: list[int], unit: str) -> list[str]:
