@@ -49,6 +49,7 @@ NAMES = (
     "model_object",
     "recommend",
     "recommender",
+    "feed_requests",
 )
 DEADLINE_S = 300.0
 # To end servers, and remove files.

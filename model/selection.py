@@ -31,17 +31,18 @@ class SelectionRules:
         default=2.0,
     )
     trial_share: float = key(
-        "Share of a slate's positions, from its end, that go to items on trial while there are any.",
+        "Share of a slate's positions, from its end, that go to items on trial. It is lower while "
+        "fewer than ten candidates for each such position are on trial.",
         0.2,
         ge=0,
         le=1,
         default=0.1,
     )
-    trial_views: float = key(
+    trial_views: float | None = key(
         "Number of views, counted as for `demotion`, after which an item's trial ends. It also ends with "
-        "the item's first click.",
+        "the item's first click. If null, it is from 1 to 10, and the rarer clicks are, the higher.",
         30,
         gt=0,
         le=1_000_000,
-        default=5.0,
+        default=None,
     )

@@ -1,4 +1,4 @@
-"""A feed's click model: a fixed formula over the sources' inputs, which a stacked regression corrects (ADR 0131).
+"""A feed's click model: a fixed formula over the sources' inputs, which a stacked regression corrects (ADR 0132).
 
 The formula ranks until there are impressions. Servers log the inputs of the items that they show, and the
 regression (ps.optimizers.stacking) trains on them.
@@ -6,6 +6,7 @@ regression (ps.optimizers.stacking) trains on them.
 
 from __future__ import annotations
 
+import math
 from typing import TYPE_CHECKING
 
 import numpy as np
@@ -27,6 +28,7 @@ if TYPE_CHECKING:
 
 CLICKS = "clicks"
 _STUMPS = 32
+_USUAL_CANDIDATES = 100
 # The inputs that precede those of the sources. The last two are logarithms of a share among the candidates.
 _POSITION, _NEXT_EVENT, _RELATED = range(3)
 _OWN = (
@@ -40,8 +42,9 @@ _SUMMED = {
     "share 14d": 0.5,
     "share ever": 0.5,
 }
-# An item's standard deviation of the log odds is this over the root of its smoothed events.
-_DEVIATION = 0.5
+# The standard deviation of an item's log odds has two parts. One is _DEVIATION over the root of its smoothed events.
+# The other falls with its views: if clicks are rare, an item that was hardly shown may have any rate up to _HIGH_RATE.
+_DEVIATION, _UNSEEN_DEVIATION, _HIGH_RATE, _FIRST_VIEWS = 0.5, 0.7, 0.135, 5
 
 
 class ClickModel:
@@ -78,6 +81,8 @@ class ClickModel:
         found[:, _NEXT_EVENT] = softmax(next_event, listed.offsets)
         found[:, _RELATED] = related / np.bincount(listed.requests, related)[listed.requests]
         shares = found[:, _NEXT_EVENT : _RELATED + 1]
+        # A share among a few candidates, as after a narrow filter, would overstate their chances.
+        shares *= np.minimum(np.diff(listed.offsets) / _USUAL_CANDIDATES, 1)[listed.requests, None]
         shares[:] = np.log(shares + np.float32(1e-5)) + 5
         return found
 
@@ -103,8 +108,11 @@ class ClickModel:
 
     @staticmethod
     def deviations(listed: Listed) -> F64:
-        """Return the standard deviations of the candidates' log odds, which fall with their items' events."""
+        """Return the standard deviations of the candidates' log odds, which fall with events and views."""
+        assert listed.outcomes is not None  # noqa: S101  # a feed reads them
+        unseen = _UNSEEN_DEVIATION * max(math.log(_HIGH_RATE / listed.outcomes.mean_rate), 0)
         found: F64 = _DEVIATION / np.sqrt(SMOOTHING + listed.counts[:, -1])
+        found += unseen / np.sqrt(1 + listed.outcomes.views[:-1] / _FIRST_VIEWS)
         return found[listed.places]
 
     def _prior(self, inputs: F32) -> F32:

@@ -1,4 +1,4 @@
-"""What users were shown and what they clicked, which the selection rules of every kind of model read (ADR 0131).
+"""What users were shown and what they clicked, which the selection rules of every kind of model read (ADR 0132).
 
 @views       the latest distinct items that a user was shown, in the layout of @users
 @outcomes    an item's decayed views and then its decayed clicks, each in the layout of @items
@@ -47,12 +47,15 @@ _US = 1_000_000
 _VIEWED_ITEMS = 128
 # The TTL of a user's views, unless the user's feature has one.
 _VIEWS_TTL_S = 365 * 86_400
+# By default, a trial lasts until an average item would have had this many clicks.
+_TRIAL_CLICKS, _MOST_TRIAL_VIEWS = 0.3, 10
 _PART = COUNTS + len(HALF_LIVES_S)
 # A page has space for twice its items, because concurrent workers can number their arrivals alike.
 _PAGE_ITEMS = 16
-# A request reads the newest pages, some that are drawn with a preference for new ones, and some of any age.
-_NEWEST_PAGES, _RECENT_PAGES, _ANY_PAGES = 2, 1, 1
-ARRIVALS_READ = 2 * _PAGE_ITEMS * (_NEWEST_PAGES + _RECENT_PAGES + _ANY_PAGES)
+# A request draws one page for each power. Its age, as a share of all pages, is a uniform number to that power.
+_POWERS = np.array([4.0, 2.0, 1.0])
+# It also reads the newest page.
+ARRIVALS_READ = 2 * _PAGE_ITEMS * (1 + len(_POWERS))
 _PAGE_SALT, _TOTALS_SALT = np.array([[0x5A17_0001], [0x5A17_0002]], np.uint64)
 
 
@@ -104,6 +107,12 @@ class Outcomes(NamedTuple):
     @property
     def clicks(self) -> F64:
         return self.rows[:, 1, -1]
+
+    @property
+    def mean_rate(self) -> float:
+        """The smoothed clicks per view of the last row, which must be that of all items."""
+        views, clicks = self.rows[-1, :, -1].tolist()
+        return float((clicks + 1) / (views + 100))
 
     @property
     def arrived_s(self) -> F64:
@@ -224,11 +233,9 @@ class Exposure:
         """Return a sample of the catalog for each seed, as identities or -1. It favors new items."""
         count = doubles(pull({OUTCOMES: self.totals[1:]})[OUTCOMES])[0, _PART - 1]
         pages = -(-int(count) // _PAGE_ITEMS)
-        draws = pair_identities(seeds[:, None], np.arange(_RECENT_PAGES + _ANY_PAGES)) / 2**48
-        ages = np.empty((len(seeds), _NEWEST_PAGES + draws.shape[1]), np.int64)
-        ages[:, :_NEWEST_PAGES] = range(_NEWEST_PAGES)
-        ages[:, _NEWEST_PAGES:-_ANY_PAGES] = 1 + pages ** draws[:, :_RECENT_PAGES]
-        ages[:, -_ANY_PAGES:] = pages * draws[:, _RECENT_PAGES:]
+        draws = pair_identities(seeds[:, None], np.arange(len(_POWERS))) / 2**48
+        ages = np.zeros((len(seeds), 1 + len(_POWERS)), np.int64)
+        ages[:, 1:] = 1 + (pages - 1) * draws**_POWERS
         keys = self.keys(_PAGE_SALT, pages - 1 - ages.reshape(-1))
         rows = doubles(pull({ARRIVALS: keys})[ARRIVALS])
         return rows[:, ::2].astype(np.int64).reshape(len(seeds), -1) - 1
@@ -243,7 +250,11 @@ class Exposure:
         return ignored, is_clicked
 
     def are_on_trial(self, outcomes: Outcomes) -> Bool:
-        return (outcomes.views < self.rules.trial_views) & (outcomes.clicks == 0)
+        """Return a mask of the items on trial. The last row must be that of all items, and is left out."""
+        views = self.rules.trial_views or min(
+            max(_TRIAL_CLICKS / outcomes.mean_rate, 1), _MOST_TRIAL_VIEWS
+        )
+        return (outcomes.views[:-1] < views) & (outcomes.clicks[:-1] == 0)
 
 
 def places_in(histories: Requests, owners: I64, items: I64) -> tuple[I64, I64]:

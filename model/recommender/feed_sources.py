@@ -79,11 +79,6 @@ class FeedSource(CandidateSource):
         return pull
 
 
-def _mean_rate(outcomes: Outcomes) -> float:
-    """Return the clicks per view of the last row, which has the totals."""
-    return float((outcomes.clicks[-1] + 1) / (outcomes.views[-1] + 100))
-
-
 class Promising(FeedSource):
     """The items with the highest click rates that the user has not been shown."""
 
@@ -127,7 +122,7 @@ class Promising(FeedSource):
     def describe(self, requests: Requests, listed: Listed, proposed: Pull, out: F32) -> Support:
         del requests, proposed
         assert listed.outcomes is not None  # noqa: S101  # a feed reads them
-        mean, counts = _mean_rate(listed.outcomes), listed.outcomes.decayed().T
+        mean, counts = listed.outcomes.mean_rate, listed.outcomes.decayed().T
         expected = counts[:, 0] * mean
         values = np.vstack(
             [(counts[:, 1] + SMOOTHING) / (expected + SMOOTHING), 1 + expected[1::3]]
@@ -253,7 +248,7 @@ class Affinities(FeedSource):
     ) -> list[F64]:
         """Return the logarithm of clicks over expected clicks for each input. Each context has `each` of them."""
         assert listed.outcomes is not None  # noqa: S101  # a feed reads them
-        own, mean, size = listed.outcomes, _mean_rate(listed.outcomes), len(listed.items)
+        own, mean, size = listed.outcomes, listed.outcomes.mean_rate, len(listed.items)
         pulled = Outcomes.of(pull({OUTCOMES: np.concatenate([keys for _, keys in rows])})[OUTCOMES])
         # Without a context, the mean rate is expected. With one, the rate without it is.
         rates = [((own.clicks + SMOOTHING) / (own.views + SMOOTHING / mean))[listed.places]]

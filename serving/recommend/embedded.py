@@ -288,7 +288,9 @@ class _Listed(Shortlist):
     def _apply(self, exposure: Exposure, *, include_had: bool) -> None:
         """Demote the items that the user has ignored, leave out clicked ones, and find those on trial."""
         pull, rules = self._predictor.pull, exposure.rules
-        self.outcomes = Outcomes.of(pull({OUTCOMES: self.fids})[OUTCOMES])
+        self.outcomes = Outcomes.of(
+            pull({OUTCOMES: np.append(self.fids, exposure.totals[0])})[OUTCOMES]
+        )
         self.on_trial = exposure.are_on_trial(self.outcomes)
         if rules.user is None:
             return

@@ -29,6 +29,8 @@ if TYPE_CHECKING:
     from trilith.serving.recommend.shortlist import Search, Shortlist
 
 _NONE = np.empty(0, np.int64)
+# The mean chance of an item on trial to be in a slate. Views arrive late, so a lone item would get far too many.
+_MOST_CHANCE = 0.1
 
 
 class Selected(NamedTuple):
@@ -133,7 +135,8 @@ def _trials(
         return _NONE, []
     waiting, key = caps.narrowed(allowed[shortlist.on_trial[allowed]]), search.seed.tobytes()
     # A fraction of a position goes to a trial in that fraction of the requests.
-    count = min(int(share * search.k + xxh3_64_intdigest(key) / 2**64), len(waiting), search.k)
+    places = min(share * search.k, _MOST_CHANCE * len(waiting))
+    count = min(int(places + xxh3_64_intdigest(key) / 2**64), search.k)
     if not count:
         return _NONE, []
     logits = shortlist.scores[waiting].astype(np.float64) * shortlist.are_logits

@@ -45,6 +45,7 @@ if TYPE_CHECKING:
     from trilith.base.clock import Clock
     from trilith.model.batch import Batch
     from trilith.model.models.recommender import Recommending
+    from trilith.model.recommender.candidates import CandidateSource
     from trilith.model.recommender.retrieval import Retrieval, Retrieved
     from trilith.serving.config import RecommendSettings
     from trilith.serving.exploration.policies import Policy
@@ -232,7 +233,6 @@ class _Listed(Shortlist):
         self.fids = retrieval.state.item_fids(listed.items)
         self.scores = retrieval.ranker.scores(dense[RANKER], found.x)
         self._inputs: F32 | None = None
-        self._chosen: list[str] = []
         clicks, exposure = retrieval.clicks, retrieval.state.exposure
         if clicks is None or exposure is None or listed.outcomes is None or served.is_similar:
             order = self._by_similarity() if served.is_similar else np.argsort(-self.scores)
@@ -247,26 +247,39 @@ class _Listed(Shortlist):
             clicks.deviations(listed),
             listed.outcomes.take(listed.places),
         )
-        self.on_trial = exposure.are_on_trial(self.outcomes) & (
-            listed.counts[listed.places, -1] == 0
-        )
+        on_trial = exposure.are_on_trial(listed.outcomes) & (listed.counts[:, -1] == 0)
+        self.on_trial = on_trial[listed.places]
 
     def attributes(self) -> Mapping[str, F64]:
         return self._served.filtered.attributes(self.fids)
 
     def confirm(self, best: I64) -> bool:
         """Return whether the selected items' names are stored. An item that was not admitted has none."""
-        self._chosen, are_whole = self._names(self.fids[best])
-        if not all(are_whole):
+        sources, causes = self._strongest(best)
+        distinct = [*{*causes}]
+        fids = self._retrieval.state.item_fids(np.array(distinct, np.int64))
+        names, are_whole = self._names(np.concatenate([self.fids[best], fids]))
+        if not all(are_whole[: len(best)]):
             self.allowed = np.setdiff1d(
-                self.allowed, best[~np.array(are_whole)], assume_unique=True
+                self.allowed, best[~np.array(are_whole[: len(best)])], assume_unique=True
             )
-            self.allowed = self.allowed[self._names(self.fids[self.allowed])[1]]
-        return all(are_whole)
+            self.allowed = self.allowed[np.flatnonzero(self._names(self.fids[self.allowed])[1])]
+            return False
+        of_causes, is_similar = (
+            dict(zip(distinct, names[len(best) :], strict=True)),
+            self._served.is_similar,
+        )
+        self._chosen, self._sources = names[: len(best)], [one.name for one in sources]
+        self._reasons = [
+            ("similar to {}" if is_similar and one.relates_items else one.reason).format(
+                of_causes[cause] or "an earlier item"
+            )
+            for one, cause in zip(sources, causes, strict=True)
+        ]
+        return True
 
     def response(self, best: I64) -> TopItems:
         served, clicks = self._served, self._retrieval.clicks
-        sources, reasons = self._reasons(best)
         logged: dict[str, Any] = {}
         if clicks is None or self._inputs is None or self.deviations is None:
             probabilities, deviations = softmax(self.scores, self._found.listed.offsets)[best], None
@@ -274,7 +287,7 @@ class _Listed(Shortlist):
             inputs = clicks.at(self._inputs[best], np.arange(len(best)))
             probabilities = clicks.probabilities(served.weights.dense[CLICKS], inputs)
             deviations = self.deviations[best].astype(np.float32)
-            logged = {packed_name(clicks.names): inputs, SOURCE: sources}
+            logged = {packed_name(clicks.names): inputs, SOURCE: self._sources}
         prediction = Prediction(
             *(probabilities, served.weights.version, served.staleness_s, {}),
             model=served.predictor.name,
@@ -283,7 +296,7 @@ class _Listed(Shortlist):
         shown = pa.RecordBatch.from_pydict({served.column: pa.array(self._chosen, pa.string())})
         among = max(sum(map(len, served.predictor.replica.readers(ITEMS))) - 1, 0)
         query = replace(served.context, candidates=shown)
-        return TopItems(self._chosen, query, prediction, among, reasons, logged=logged)
+        return TopItems(self._chosen, query, prediction, among, self._reasons, logged=logged)
 
     def _by_similarity(self) -> I64:
         """Order candidates by the sum of their likeness in each source, relative to that source's highest.
@@ -298,31 +311,18 @@ class _Listed(Shortlist):
                 total += own / own.max(initial=1e-9)
         return np.lexsort((-self.scores, -total))
 
-    def _reasons(self, best: I64) -> tuple[list[str], list[str]]:
-        """Return the name of the source that supports each item most, and its reason."""
-        sources, supports, is_similar = (
-            self._retrieval.sources,
-            self._found.supports,
-            self._served.is_similar,
-        )
+    def _strongest(self, best: I64) -> tuple[list[CandidateSource], list[int]]:
+        """Return the source that supports each item most, and the identity of the item that led to it, or 0."""
+        sources, supports = self._retrieval.sources, self._found.supports
         strengths = np.array([one.strength[best] for one in supports])
-        if is_similar:
+        if self._served.is_similar:
             strengths[[source.relates_items for source in sources]] *= 1e9
         strongest = strengths.argmax(axis=0).tolist()
         causes = [
             0 if (own := supports[source].causes) is None else int(own[at]) & IDENTITY_MASK
             for source, at in zip(strongest, best.tolist(), strict=True)
         ]
-        distinct = [*{*causes}]
-        fids = self._retrieval.state.item_fids(np.array(distinct, np.int64))
-        names = dict(zip(distinct, self._names(fids)[0], strict=True))
-        templates = [
-            "similar to {}" if is_similar and one.relates_items else one.reason for one in sources
-        ]
-        return [sources[source].name for source in strongest], [
-            templates[source].format(names[cause] or "an earlier item")
-            for source, cause in zip(strongest, causes, strict=True)
-        ]
+        return [sources[source] for source in strongest], causes
 
     def _names(self, fids: U64) -> tuple[list[str], list[bool]]:
         return decoded_names(fids, partial(read_rows, self._served.predictor.weights))

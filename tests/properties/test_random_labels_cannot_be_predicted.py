@@ -151,3 +151,35 @@ def test_random_labels_cannot_be_predicted(case, tmp_path):
     tolerance = TOLERANCE / case.keep**0.5
     assert result.auc == pytest.approx(0.5, abs=tolerance)
     assert result.ranking["gauc"] == pytest.approx(0.5, abs=tolerance)
+
+
+@pytest.mark.system
+@pytest.mark.parametrize(
+    ("order", "workers"),
+    [("click_first", 1), ("interleaved", 3), *more(product(ORDERS[:-1], (2,)))],
+)
+def test_a_feed_cannot_predict_random_labels(order, workers, tmp_path):
+    job = job_of(Case("fm", "a", "column", order, workers=workers), tmp_path)
+    for path in tmp_path.glob("*.jsonl"):
+        path.write_text(path.read_text().replace('"slate"', '"request_id"'))
+    del job["negatives"], job["train"]["metrics"]
+    # With repeats, every shown item is a candidate, and so every impression is predicted.
+    job["model"] = {"kind": "recommender", "user": "user", "item": "item", "repeats": True}
+    assert trilith.Job(job).train().auc == pytest.approx(0.5, abs=TOLERANCE)
+
+
+@pytest.mark.system
+def test_a_feed_cannot_predict_random_clicks_on_its_own_slates():
+    random = np.random.default_rng(7)
+    model = trilith.Model("recommender", label="click").fit({"item": range(100)})
+    for number in range(12):
+        records = []
+        for user in random.choice(USERS, 50, replace=False).tolist():
+            slate = model.recommend(user, SHOWN, request_id=f"{number}/{user}")
+            click, shared = random.integers(SHOWN), {"user": user, "request_id": slate.request_id}
+            records += [
+                {**shared, "item": item, "position": at, "click": int(at == click)}
+                for at, item in enumerate(slate.items)
+            ]
+        model.partial_fit(records)
+    assert model.metrics["auc"] == pytest.approx(0.5, abs=2 * TOLERANCE)

@@ -19,6 +19,7 @@ from trilith.ingest.stream.events import EventChunk
 from trilith.job.plan import source_columns
 from trilith.model.event_time import EventTimeSpec, OffsetClock
 from trilith.model.features.rows import InputRows
+from trilith.model.packed import members_of
 from trilith.model.times import plain_time_us
 from trilith.ps.stream import Span
 from trilith.tools.scoring.records import ExampleReader
@@ -189,5 +190,7 @@ def _columns_of(records: Sequence[Record], names: Iterable[str]) -> pa.RecordBat
     columns = {}
     for name in names:
         values = [value_of(one, name) if "." in name else one.get(name) for one in records]
-        columns[name] = values_column(name, values)
+        columns[name] = (
+            pa.array(values, pa.binary()) if members_of(name) else values_column(name, values)
+        )
     return pa.RecordBatch.from_pydict(columns or {"nothing": pa.nulls(len(records))})
