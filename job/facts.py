@@ -9,6 +9,7 @@ from trilith.base.redaction import printable_url
 from trilith.base.units import format_duration, format_size
 from trilith.model.features import FidFeature
 from trilith.model.features.statistic import Statistic
+from trilith.model.recommender.exposure import ARRIVALS, OUTCOMES, PAGE_ITEMS, VIEWS
 from trilith.model.recommender.tables import ITEMS, NEIGHBORS, SEEN, USERS
 from trilith.ps.admission import AdmitAfter, AdmitWithProbability
 from trilith.ps.inspection import describe_optimizer
@@ -102,9 +103,15 @@ def recommender_facts(plan: Plan) -> str:
     }
     if NEIGHBORS not in sizes:
         return ""
-    item = 2 * sizes[NEIGHBORS] + sizes[ITEMS]
+    item = (
+        2 * sizes[NEIGHBORS]
+        + sizes[ITEMS]
+        + sizes.get(OUTCOMES, 0)
+        + sizes.get(ARRIVALS, 0) / PAGE_ITEMS
+    )
+    user = sizes[USERS] + sizes.get(VIEWS, 0)
     seen = f", {sizes[SEEN]:.0f} per pair of a user and an item" if SEEN in sizes else ""
-    return f"up to {item:,.0f} bytes per item, {sizes[USERS]:,.0f} per user{seen}, in each replica as well"
+    return f"up to {item:,.0f} bytes per item, {user:,.0f} per user{seen}, in each replica as well"
 
 
 def unique_facts(plan: Plan) -> str:

@@ -13,10 +13,10 @@ import numpy as np
 
 from trilith.model.loss import LOGISTIC
 from trilith.model.model import DenseShape
+from trilith.model.packed import packed_name
 from trilith.model.recommender.candidates import ClickInput
 from trilith.model.recommender.exposure import view_weights
-from trilith.model.recommender.feed_sources import SMOOTHING
-from trilith.model.recommender.ranker import softmax
+from trilith.model.recommender.kernels.feed import POSITION, SMOOTHING, write_inputs
 from trilith.ps.optimizers.kernels import stacking as terms
 from trilith.ps.optimizers.stacking import StackedRegression, examples_of
 
@@ -28,9 +28,7 @@ if TYPE_CHECKING:
 
 CLICKS = "clicks"
 _STUMPS = 32
-_USUAL_CANDIDATES = 100
 # The inputs that precede those of the sources. The last two are logarithms of a share among the candidates.
-_POSITION, _NEXT_EVENT, _RELATED = range(3)
 _OWN = (
     ClickInput("position", 1.0),
     ClickInput("next event", 0.0),
@@ -48,7 +46,7 @@ _DEVIATION, _UNSEEN_DEVIATION, _HIGH_RATE, _FIRST_VIEWS = 0.5, 0.7, 0.135, 5
 
 
 class ClickModel:
-    """The inputs, logits and training examples of a feed."""
+    """The inputs, logits and training examples of a feed. Impressions log the inputs in the packed `column`."""
 
     def __init__(self, sources: Sequence[CandidateSource]) -> None:
         ranked = [one for source in sources for one in source.inputs]
@@ -58,6 +56,7 @@ class ClickModel:
             *(one for source in sources for one in source.click_inputs),
         ]
         self.names = tuple(f"feed: {one.name}" for one in inputs)
+        self.column = packed_name(self.names)
         self._weights = np.array([one.weight for one in inputs], np.float32)
         self._columns = np.arange(len(inputs))
         self._summed = np.array([_SUMMED.get(one.name, 0) for one in ranked], np.float32)
@@ -77,20 +76,14 @@ class ClickModel:
         x: The inputs of all sources, after a row of ones. next_event: The ranker's scores.
         """
         found = np.empty((len(related), len(self.names)), np.float32)
-        found[:, _POSITION], found[:, len(_OWN) :] = 0, x[1:].T
-        found[:, _NEXT_EVENT] = softmax(next_event, listed.offsets)
-        found[:, _RELATED] = related / np.bincount(listed.requests, related)[listed.requests]
-        shares = found[:, _NEXT_EVENT : _RELATED + 1]
-        # A share among a few candidates, as after a narrow filter, would overstate their chances.
-        shares *= np.minimum(np.diff(listed.offsets) / _USUAL_CANDIDATES, 1)[listed.requests, None]
-        shares[:] = np.log(shares + np.float32(1e-5)) + 5
+        write_inputs(x[1:].reshape(-1), related, next_event, listed.offsets, found.reshape(-1))
         return found
 
     @staticmethod
     def at(inputs: F32, positions: F32 | I64) -> F32:
         """Return a copy of some inputs for other positions."""
         found = np.array(inputs, np.float32, order="C")
-        found[:, _POSITION] = np.log(view_weights(positions))
+        found[:, POSITION] = np.log(view_weights(positions))
         return found
 
     def logits(self, parameters: F32, inputs: F32) -> F32:
@@ -117,4 +110,4 @@ class ClickModel:
 
     def _prior(self, inputs: F32) -> F32:
         found: F32 = inputs @ self._weights
-        return np.nan_to_num(inputs) @ self._weights if np.isnan(found.sum()) else found
+        return np.nan_to_num(inputs) @ self._weights if math.isnan(found @ found) else found

@@ -13,11 +13,12 @@ from functools import cached_property
 from typing import TYPE_CHECKING, NamedTuple
 
 import numpy as np
+from xxhash import xxh3_64_intdigest
 
 from trilith.model.features.entries import identities
 from trilith.model.fids import IDENTITY_BITS, is_anonymous
 from trilith.model.recommender.candidates import matches
-from trilith.model.recommender.kernels.merges import COUNTS, ENTRY, FIRST, HISTORY_HEAD, LATEST
+from trilith.model.recommender.kernels.merges import COUNTS, ENTRY, FIRST, HISTORY_HEAD
 from trilith.model.recommender.requests import Requests
 from trilith.model.recommender.tables import (
     HALF_LIVES_S,
@@ -51,12 +52,12 @@ _VIEWS_TTL_S = 365 * 86_400
 _TRIAL_CLICKS, _MOST_TRIAL_VIEWS = 0.3, 10
 _PART = COUNTS + len(HALF_LIVES_S)
 # A page has space for twice its items, because concurrent workers can number their arrivals alike.
-_PAGE_ITEMS = 16
+PAGE_ITEMS = 16
 # A request draws one page for each power. Its age, as a share of all pages, is a uniform number to that power.
-_POWERS = np.array([4.0, 2.0, 1.0])
+_POWERS = 4, 2, 1
 # It also reads the newest page.
-ARRIVALS_READ = 2 * _PAGE_ITEMS * (1 + len(_POWERS))
-_PAGE_SALT, _TOTALS_SALT = np.array([[0x5A17_0001], [0x5A17_0002]], np.uint64)
+ARRIVALS_READ = 2 * PAGE_ITEMS * (1 + len(_POWERS))
+_TOTALS_SALT = np.array([0x5A17_0002], np.uint64)
 
 
 @dataclass(frozen=True)
@@ -119,14 +120,6 @@ class Outcomes(NamedTuple):
         """The time of each item's first record, or -1."""
         return self.rows[:, 0, FIRST] - 1
 
-    def decayed(self) -> F64:
-        """Return the views and clicks for each half-life, as of the latest of them: float64[n, 2, 5]."""
-        latest_s = self.rows[:, :, LATEST, None]
-        # The bound avoids subnormal numbers, which are slow.
-        halvings = np.maximum((latest_s - latest_s.max()) / HALF_LIVES_S, -40)
-        found: F64 = self.rows[:, :, COUNTS:] * np.exp2(halvings)
-        return found
-
 
 class Counted(NamedTuple):
     """The result of counting a batch.
@@ -174,7 +167,7 @@ class Exposure:
         width = HISTORY_HEAD + ENTRY * _VIEWED_ITEMS
         return [
             state_table(OUTCOMES, 4 * _PART, AddOutcomes(), items),
-            state_table(ARRIVALS, 8 * _PAGE_ITEMS, KeepBest(), items),
+            state_table(ARRIVALS, 8 * PAGE_ITEMS, KeepBest(), items),
             *([state_table(VIEWS, width, AddToHistory(), users)] if users else []),
             *([state_table(CLICKED, 1, Overwrite(), users)] if users and self.keeps_clicks else []),
         ]
@@ -203,7 +196,7 @@ class Exposure:
         new = np.flatnonzero(is_new & ~is_anonymous(items))
         new = new[np.argsort(first[new])]
         earlier = max(earlier, int(outcomes.views[-1]))
-        pages = (earlier + np.arange(len(new))) // _PAGE_ITEMS
+        pages = (earlier + np.arange(len(new))) // PAGE_ITEMS
         listed = entries_of(identities(items[new]) + 1, times_s[new])
         arrivals = np.array([[times_s.max(), len(new), 0]]).view(np.float32)
         keys = np.concatenate([shown.items, self.totals.repeat([len(entries), 1])])
@@ -211,7 +204,7 @@ class Exposure:
         AddOutcomes().add(rows, np.append(places, np.full(len(places), len(items))), added[:-1])
         updates = {
             OUTCOMES: StateUpdate(keys, added),
-            ARRIVALS: StateUpdate(self.keys(_PAGE_SALT, pages), listed),
+            ARRIVALS: StateUpdate(self._page_keys(pages), listed),
         }
         updates |= self._of_users(shown)
         return Counted(updates, items, Outcomes.of(rows[:-1]), earlier + len(new))
@@ -229,21 +222,28 @@ class Exposure:
             updates[CLICKED] = StateUpdate(keys, np.ones((len(keys), 1), np.float32))
         return updates
 
-    def arrivals(self, seeds: U64, pull: Pull) -> I64:
-        """Return a sample of the catalog for each seed, as identities or -1. It favors new items."""
-        count = doubles(pull({OUTCOMES: self.totals[1:]})[OUTCOMES])[0, _PART - 1]
-        pages = -(-int(count) // _PAGE_ITEMS)
-        draws = pair_identities(seeds[:, None], np.arange(len(_POWERS))) / 2**48
-        ages = np.zeros((len(seeds), 1 + len(_POWERS)), np.int64)
-        ages[:, 1:] = 1 + (pages - 1) * draws**_POWERS
-        keys = self.keys(_PAGE_SALT, pages - 1 - ages.reshape(-1))
-        rows = doubles(pull({ARRIVALS: keys})[ARRIVALS])
+    def arrivals(self, seeds: U64, count: int, pull: Pull) -> I64:
+        """Return a sample of the `count` arrivals for each seed, as identities or -1. It favors new items."""
+        last, keys = max(count - 1, 0) // PAGE_ITEMS, []
+        for seed in seeds.tolist():
+            draws = (xxh3_64_intdigest(seed.to_bytes(8), power) / 2**64 for power in _POWERS)
+            keys += [
+                last,
+                *(int(last * (1 - one**power)) for one, power in zip(draws, _POWERS, strict=True)),
+            ]
+        rows = doubles(pull({ARRIVALS: self._page_keys(np.array(keys))})[ARRIVALS])
         return rows[:, ::2].astype(np.int64).reshape(len(seeds), -1) - 1
+
+    def _page_keys(self, pages: I64) -> U64:
+        return (pages + (self.item_slot << IDENTITY_BITS | 1)).view(np.uint64)
 
     def of_user(self, user: U64, items: U64, pull: Pull) -> tuple[F32, Bool]:
         """Return the weight of one user's views of each item without a click, and a mask of the clicked items."""
         pulled = pull({VIEWS: user, CLICKED: self.clicked_keys(user, items)})
-        viewed, is_clicked = viewed_by(user, pulled[VIEWS]), pulled[CLICKED][:, 0] > 0
+        viewed, is_clicked = (
+            Requests.of(user, np.zeros(1), pulled[VIEWS]),
+            pulled[CLICKED][:, 0] > 0,
+        )
         at, cells = matches(viewed.items[0], identities(items))
         ignored = np.zeros(len(items), np.float32)
         ignored[at] = (viewed.counts * viewed.weights)[0, cells] * ~is_clicked[at]
@@ -257,14 +257,6 @@ class Exposure:
         return (outcomes.views[:-1] < views) & (outcomes.clicks[:-1] == 0)
 
 
-def places_in(histories: Requests, owners: I64, items: I64) -> tuple[I64, I64]:
-    """Return the indices of the items that are in their owners' histories, and their flat indices in those."""
-    cells = np.flatnonzero(histories.items >= 0)
-    keys = cells // histories.items.shape[1] << IDENTITY_BITS | histories.items.reshape(-1)[cells]
-    found, at = matches(keys, owners << IDENTITY_BITS | items)
-    return found, cells[at]
-
-
-def viewed_by(users: U64, rows: F32) -> Requests:
-    """Decode the users' rows of the @views table."""
-    return Requests.of(users, np.zeros(len(users)), rows)
+def arrival_count(row: F32) -> int:
+    """Return the number of all arrivals, given the second row of Exposure.totals."""
+    return int(doubles(row)[0, _PART - 1])

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import math
 from dataclasses import dataclass
+from functools import lru_cache
 from typing import TYPE_CHECKING
 
 import numpy as np
@@ -17,10 +19,16 @@ from trilith.model.recommender.exposure import (
     ARRIVALS_READ,
     OUTCOMES,
     Outcomes,
-    places_in,
+)
+from trilith.model.recommender.kernels.feed import (
+    SMOOTHING,
+    first_unseen,
+    write_ignored,
+    write_rates,
 )
 from trilith.model.recommender.kernels.merges import COUNTS
-from trilith.model.recommender.tables import BEST_ITEMS, PROMISING, doubles, entries_of
+from trilith.model.recommender.tables import BEST_ITEMS, HALF_LIVES_S, PROMISING, entries_of
+from trilith.ps.merge_rules import words_of
 from trilith.ps.messages import StateUpdate
 
 if TYPE_CHECKING:
@@ -31,13 +39,13 @@ if TYPE_CHECKING:
     from trilith.model.features.enricher import Pull
     from trilith.model.recommender.candidates import Listed, Pool
     from trilith.model.recommender.exposure import Exposure, Shown
-    from trilith.model.recommender.requests import Requests
+    from trilith.model.recommender.requests import FeedRequests, Requests
     from trilith.model.recommender.tables import RecommenderState
 
-# The imaginary clicks that smooth an item's click rate, and that of an attribute's value or of a context.
-SMOOTHING, _GROUP_SMOOTHING = 0.5, 3.0
+# The imaginary clicks that smooth the click rate of an attribute's value or of a context.
+_GROUP_SMOOTHING = 3.0
 _HALF_LIVES = ("10m", "2h", "1d", "14d", "ever")
-_DAY_S = 86_400
+_TWICE = math.log(2)
 
 
 @dataclass(frozen=True, slots=True)
@@ -79,21 +87,32 @@ class FeedSource(CandidateSource):
         return pull
 
 
+def _of_feed(requests: Requests) -> FeedRequests:
+    assert requests.feed is not None  # noqa: S101  # see Retrieval.in_feed()
+    return requests.feed
+
+
+# All requests between two model versions read the same lists.
+@lru_cache(maxsize=4)
+def _by_score(lists: bytes) -> I64:
+    """Return the identities in rows of the @promising table, best first."""
+    listed = np.frombuffer(lists).reshape(-1, 2)
+    listed = listed[listed[:, 0] > 0]
+    return listed[np.argsort(-listed[:, 1], kind="stable"), 0].astype(np.int64) - 1
+
+
 class Promising(FeedSource):
     """The items with the highest click rates that the user has not been shown."""
 
     name = "promising"
-    _LISTS, _LIMIT = 2, 48
+    _LIMIT = 48
     # The clicks that halve the listed rate of an item that is no longer shown, for example because it expired.
     _FADING_CLICKS = 10_000
 
     def _click_inputs(self) -> Iterator[ClickInput]:
         yield ClickInput("click rate of all items", 1.0)
         yield from (ClickInput(f"click rate {name}", 0.2) for name in _HALF_LIVES)
-        yield from (ClickInput(f"expected clicks {name}") for name in ("2h", "ever"))
-
-    def _keys(self) -> U64:
-        return self.state.item_fids(np.arange(1, 1 + self._LISTS))
+        yield from (ClickInput(f"expected clicks {name}") for name in _HALF_LIVES)
 
     def feedback_updates(self, feedback: Feedback) -> Mapping[str, StateUpdate]:
         outcomes = feedback.outcomes
@@ -102,38 +121,33 @@ class Promising(FeedSource):
         scores = np.log2(outcomes.clicks[at] / (outcomes.views[at] + 10))
         scores += outcomes.clicks[-1] / self._FADING_CLICKS
         items = identities(feedback.items[at])
-        keys = self._keys()[items % self._LISTS]
-        return {PROMISING: StateUpdate(keys, entries_of(items + 1, scores))}
+        return {
+            PROMISING: StateUpdate(
+                self.state.promising_keys[items % 2], entries_of(items + 1, scores)
+            )
+        }
 
     def most(self, requests: Requests, k: int) -> int:
         del requests
-        return min(max(self._LIMIT, 2 * k), self._LISTS * BEST_ITEMS)
+        return min(max(self._LIMIT, 2 * k), 2 * BEST_ITEMS)
 
     def propose(self, requests: Requests, k: int, pool: Pool, pull: Pull) -> Pull:
-        assert requests.viewed is not None  # noqa: S101  # the requests of a feed have it
-        listed = doubles(pull({PROMISING: self._keys()})[PROMISING]).reshape(-1, 2)
-        best = listed[np.argsort(-listed[:, 1], kind="stable"), 0].astype(np.int64) - 1
-        offered = np.tile(best, len(requests))
-        owners = np.arange(len(requests)).repeat(len(best))
-        offered[places_in(requests.viewed, owners, offered)[0]] = -1
-        pool.add(offered.reshape(len(requests), -1), self.most(requests, k))
+        feed = _of_feed(requests)
+        best = _by_score(feed.promising.tobytes())
+        offered = np.empty((len(requests), len(best)), np.int64)
+        first_unseen(words_of(feed.views), feed.views.shape[1], best, offered.reshape(-1))
+        pool.add(offered, self.most(requests, k))
         return pull
 
     def describe(self, requests: Requests, listed: Listed, proposed: Pull, out: F32) -> Support:
         del requests, proposed
         assert listed.outcomes is not None  # noqa: S101  # a feed reads them
-        mean, counts = listed.outcomes.mean_rate, listed.outcomes.decayed().T
-        expected = counts[:, 0] * mean
-        values = np.vstack(
-            [(counts[:, 1] + SMOOTHING) / (expected + SMOOTHING), 1 + expected[1::3]]
-        )
-        out[0] = np.log(mean)
-        np.take(np.log(values, dtype=np.float32), listed.places, axis=1, out=out[1:], mode="clip")
-        # An item is promising rather than popular while it has few clicks, at a high rate.
-        rates = (
-            counts[-1, 1] / (counts[-1, 1, -1] + 10) * (values[4] > 2) * (counts[-1, 1] < 10)
-        ).astype(np.float32)
-        return Support(2 * rates[listed.places])
+        rows, mean = listed.outcomes.rows.reshape(-1), listed.outcomes.mean_rate
+        out[0] = math.log(mean)
+        write_rates(rows, HALF_LIVES_S, np.array([mean]), listed.places, out[1:].reshape(-1))
+        # An item is promising rather than popular if it has twice the clicks that it should, and these are few.
+        is_promising = (out[len(_HALF_LIVES)] > _TWICE) & (out[-1] < 1)
+        return Support(is_promising * np.float32(4 / (listed.totals[-1] + 10)))
 
 
 class NewItems(FeedSource):
@@ -149,15 +163,16 @@ class NewItems(FeedSource):
         return ARRIVALS_READ
 
     def propose(self, requests: Requests, k: int, pool: Pool, pull: Pull) -> Pull:
-        assert requests.seeds is not None  # noqa: S101  # the requests of a feed have them
-        pool.add(self.exposure.arrivals(requests.seeds, pull), self.most(requests, k))
+        del k
+        feed = _of_feed(requests)
+        pool.add(self.exposure.arrivals(feed.seeds, feed.arrivals, pull), ARRIVALS_READ)
         return pull
 
     def describe(self, requests: Requests, listed: Listed, proposed: Pull, out: F32) -> Support:
         del requests, proposed
         out[0] = listed.counts[listed.places, -1] == 0
         # This exceeds the popularity of an item without events.
-        return Support(out[0] * np.float32(0.05 / (listed.totals[COUNTS:].min() + 10)))
+        return Support(out[0] * np.float32(0.05 / (listed.totals[COUNTS] + 10)))
 
 
 class IgnoredViews(FeedSource):
@@ -171,20 +186,14 @@ class IgnoredViews(FeedSource):
 
     def describe(self, requests: Requests, listed: Listed, proposed: Pull, out: F32) -> Support:
         del proposed
-        viewed = requests.viewed
-        assert viewed is not None  # noqa: S101  # the requests of a feed have it
-        at, cells = places_in(viewed, listed.requests, listed.items)
-        counts, owners = viewed.counts.reshape(-1)[cells], listed.requests[at]
+        views, clicks = _of_feed(requests).views, np.zeros(len(listed.items), np.int64)
         if self.state.repeats:
-            clicked, own = places_in(requests, owners, listed.items[at])
-            counts[clicked] = np.maximum(counts[clicked] - requests.counts.reshape(-1)[own], 0)
-        ages_s = np.maximum(requests.now_s[owners] - viewed.times_s.reshape(-1)[cells], 0)
-        out[:2] = 0
-        # Further views add little, and a linear term would extrapolate from them.
-        out[0, at] = ignored = np.minimum(counts * viewed.weights.reshape(-1)[cells], 3)
-        out[1, at] = ignored / (1 + ages_s / _DAY_S)
-        out[2] = np.log1p(np.minimum(viewed.events, 1_000) / 10)[listed.requests]
-        return Support(np.zeros(len(listed.items), np.float32))
+            owners, ages = np.nonzero(requests.items >= 0)
+            had, candidates = listed.find(owners, requests.items[owners, ages])
+            clicks[candidates] = requests.counts[owners[had], ages[had]]
+        pairs = listed.requests, listed.items, clicks
+        write_ignored(words_of(views), views.shape[1], requests.now_s, *pairs, out.reshape(-1))
+        return Support(np.zeros(len(clicks), np.float32))
 
 
 class Affinities(FeedSource):
@@ -229,7 +238,6 @@ class Affinities(FeedSource):
         return {OUTCOMES: StateUpdate(keys, shown.entries()[at[owners]])}
 
     def describe(self, requests: Requests, listed: Listed, proposed: Pull, out: F32) -> Support:
-        assert requests.contexts is not None  # noqa: S101  # the requests of a feed have them
         pull, state, rates = proposed, self.state, len(out) - len(self.state.numbers)
         for row, one in zip(out[rates:], state.numbers, strict=True):
             stored = pull({Attributes.table: state.item_fids(listed.distinct ^ one.salt)})
@@ -239,7 +247,7 @@ class Affinities(FeedSource):
             stored_ = (stored_values(state, one, listed.distinct, pull) for one in self._attributes)
             values = [FidColumn(listed.items.view(np.uint64))]
             values += [one.take(listed.places) for one in stored_]
-            rows = self._keys(values, requests.contexts[listed.requests])
+            rows = self._keys(values, _of_feed(requests).contexts[listed.requests])
             out[:rates] = self._lifts(listed, rows, len(values), pull)
         return Support(np.zeros(len(listed.items), np.float32))
 

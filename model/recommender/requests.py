@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Self
+from typing import TYPE_CHECKING, NamedTuple, Self
 
 import numpy as np
 
@@ -14,6 +14,20 @@ if TYPE_CHECKING:
     from trilith.base.arrays import F32, F64, I64, U64
 
 
+class FeedRequests(NamedTuple):
+    """What the sources of a feed need for r requests.
+
+    views: The users' rows of the @views table. contexts: Feature IDs, uint64[r, any]. seeds: uint64[r].
+    promising: The rows of the @promising table. arrivals: The number of items that have arrived.
+    """
+
+    views: F32
+    contexts: U64
+    seeds: U64
+    promising: F32
+    arrivals: int
+
+
 @dataclass(frozen=True, slots=True)
 class Requests:
     """The users of r requests, with their latest h distinct items, newest first.
@@ -21,8 +35,7 @@ class Requests:
     users: Their feature IDs, uint64[r]. now_s: The time of each request, float64[r].
     items: Identities, int64[r, h], padded with -1. times_s, counts and weights have the same shape.
     events: The number of all events of each user, which may have more items than the history holds.
-    viewed, contexts, seeds: Only in a feed: the items that the users were shown, the feature IDs of each request's
-        context (uint64[r, any]), and the seeds of its random draws (uint64[r]).
+    feed: Set in a feed.
     """
 
     users: U64
@@ -32,9 +45,7 @@ class Requests:
     counts: I64
     weights: F32
     events: I64
-    viewed: Requests | None = None
-    contexts: U64 | None = None
-    seeds: U64 | None = None
+    feed: FeedRequests | None = None
 
     @classmethod
     def of(cls, users: U64, now_s: F64, histories: F32) -> Self:

@@ -11,13 +11,15 @@ from trilith.model.fids import IDENTITY_MASK
 from trilith.model.lookup import LookupBuilder
 from trilith.model.recommender.candidates import Listed, Pool
 from trilith.model.recommender.clicks import ClickModel
-from trilith.model.recommender.exposure import OUTCOMES, VIEWS, Outcomes, viewed_by
+from trilith.model.recommender.exposure import OUTCOMES, VIEWS, Outcomes, arrival_count
 from trilith.model.recommender.kernels.merges import FIRST
 from trilith.model.recommender.ranker import Ranker
+from trilith.model.recommender.requests import FeedRequests
 from trilith.model.recommender.sources import SOURCES
 from trilith.model.recommender.tables import (
     HALF_LIVES_S,
     ITEMS,
+    PROMISING,
     SEEN,
     doubles,
     hiding_ids,
@@ -92,14 +94,17 @@ class Retrieval:
 
         seeds: By default, they follow from the users and times. guests: More IDs of the only request's user.
         """
-        if self.clicks is None:
+        if (exposure := self.state.exposure) is None:
             return requests
-        users = requests.users
-        rows = pull({VIEWS: users if guests is None else np.append(users, guests)})[VIEWS]
-        viewed = viewed_by(users, rows if guests is None else joined_histories(rows))
+        users = requests.users if guests is None else np.concatenate([requests.users, guests])
+        rows = pull(
+            {VIEWS: users, PROMISING: self.state.promising_keys, OUTCOMES: exposure.totals[1:]}
+        )
+        views = rows[VIEWS] if guests is None else joined_histories(rows[VIEWS])
         if seeds is None:
             seeds = pair_identities(users, requests.now_s.astype(np.int64))
-        return replace(requests, viewed=viewed, contexts=contexts, seeds=seeds)
+        feed = FeedRequests(views, contexts, seeds, rows[PROMISING], arrival_count(rows[OUTCOMES]))
+        return replace(requests, feed=feed)
 
     def retrieve(
         self,

@@ -47,8 +47,6 @@ TRAILS, LOGINS, PROMISING = "@trails", "@logins", "@promising"
 _DAY_S = 86_400.0
 HALF_LIVES_S = np.array([600.0, 7_200.0, _DAY_S, 14 * _DAY_S, np.inf])
 BEST_ITEMS = 128
-# History entries store a weight as a byte: 128, plus 8 for each doubling.
-_UNIT_CODE, _CODES_PER_DOUBLING = 128, 8
 
 
 @dataclass(frozen=True)
@@ -179,6 +177,11 @@ class RecommenderState:
     def history_width(self) -> int:
         return merges.HISTORY_HEAD + merges.ENTRY * self.history
 
+    @property
+    def promising_keys(self) -> U64:
+        """The keys of the two lists of promising items, which hold the even and the odd identities."""
+        return np.array([self.item_slot << IDENTITY_BITS | at for at in (1, 2)], np.uint64)
+
     def tables(self, ttl_s: Mapping[int, int | None]) -> list[TableSpec]:
         """Return the state tables. Rows expire with the TTL of their user or item, given by slot."""
         users, items = ({slot: ttl_s[slot]} for slot in (self.user_slot, self.item_slot))
@@ -257,7 +260,9 @@ def entries_of(first: I64 | F64, second: F64 | F32) -> F32:
 
 def history_entries(items: I64, times_s: I64, weights: F32) -> F32:
     """Return entries for AddToHistory, each for one event."""
-    codes = np.clip(np.rint(np.log2(weights) * _CODES_PER_DOUBLING) + _UNIT_CODE, 0, merges.BYTE)
+    codes = np.clip(
+        np.rint(np.log2(weights) * merges.CODES_PER_DOUBLING) + merges.UNIT_CODE, 0, merges.BYTE
+    )
     entries = np.empty((len(items), merges.ENTRY), np.uint32)
     entries[:, 0], entries[:, 1] = times_s, items & 0xFFFF_FFFF
     rest = items >> 32 | 1 << merges.COUNT_SHIFT
@@ -276,4 +281,4 @@ def joined_histories(rows: F32) -> F32:
 
 def weights_of(codes: I64) -> F32:
     """Return the weights that history entries store as these codes."""
-    return np.exp2((codes - _UNIT_CODE).astype(np.float32) / _CODES_PER_DOUBLING)
+    return np.exp2((codes - merges.UNIT_CODE).astype(np.float32) / merges.CODES_PER_DOUBLING)

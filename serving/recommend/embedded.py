@@ -16,7 +16,7 @@ from trilith.model.batch import FidColumn
 from trilith.model.features.history import History
 from trilith.model.fids import slot_prefix
 from trilith.model.platt import log_odds
-from trilith.model.recommender.exposure import OUTCOMES, Exposure, Outcomes
+from trilith.model.recommender.exposure import OUTCOMES, Exposure, Outcomes, arrival_count
 from trilith.model.retrieval_logs import HadItems
 from trilith.ps.state.names import decoded_names
 from trilith.serving.errors import BadRequestError
@@ -180,7 +180,9 @@ class EmbeddingRetriever(Retriever):
         wanted = min(max(self._listed * is_ranked, 2 * search.k), self._most)
         exposure, new = self._exposure if is_ranked else None, excluded[:0]
         if exposure is not None:
-            arrivals = exposure.arrivals(search.seed, self._predictor.pull)
+            pull = self._predictor.pull
+            count = arrival_count(pull({OUTCOMES: exposure.totals[1:]})[OUTCOMES])
+            arrivals = exposure.arrivals(search.seed, count, pull)
             new = arrivals[arrivals >= 0].astype(np.uint64) | self._prefix
         while True:
             kept, filters = search.kept, search.filters + search.unwanted
@@ -321,7 +323,7 @@ class _Listed(Shortlist):
         )
         return TopItems(
             [self._names[at] for at in best.tolist()],
-            replace(query, candidates=query.candidates.take(rows)),
+            replace(query, candidates=query.candidates.take(rows), is_ordered=True),
             self._predictor.with_known(found, select(batch, rows)),
             self._among,
             self._reasons(self.fids[best]),

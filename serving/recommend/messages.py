@@ -4,17 +4,15 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterable, Mapping
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from decimal import Decimal
 from types import MappingProxyType
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
-import pyarrow as pa
 
 from trilith.model.canonical import text_of
 from trilith.model.features.exact_numbers import LEAST_ROUNDED, MOST_ROUNDED
-from trilith.model.packed import pack
 from trilith.serving import predict_pb2 as pb
 from trilith.serving.errors import BadRequestError, FeatureValueError
 from trilith.serving.exploration.messages import explore_message
@@ -70,17 +68,8 @@ class TopItems(NamedTuple):
     among: int
     reasons: list[str]
     next_page: str = ""
-    # More columns for the impression log. NaN is a missing value, and a matrix becomes a packed column.
+    # More columns for the impression log: see ImpressionLog.offer().
     logged: Mapping[str, Any] = MappingProxyType({})
-
-    def shown(self) -> Query:
-        """Return the items as the query that the impression log writes."""
-        query = self.query
-        columns = dict(zip(query.candidates.schema.names, query.candidates.columns, strict=True))
-        for name, values in self.logged.items():
-            is_packed = getattr(values, "ndim", 1) > 1
-            columns[name] = pack(values) if is_packed else pa.array(values, from_pandas=True)
-        return replace(query, candidates=pa.RecordBatch.from_pydict(columns), is_ordered=True)
 
 
 def recommend_request(

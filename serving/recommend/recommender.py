@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-import uuid
+import math
+import secrets
 from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING
@@ -104,7 +105,7 @@ class Recommender:
         """Return the top-k items for a request, whose parsed context is `context`. Raises like predict()."""
         earlier = earlier_items(request.page, self._most)
         search, limits = self._search(request, context), caps_of(request.max_per, self._spec)
-        search.excluded = np.append(search.excluded, earlier)
+        search.excluded = np.concatenate([search.excluded, earlier])
         trial_share = 0.0 if self._spec.selection is None else self._spec.selection.trial_share
         for shortlist in self.retriever.shortlists(search):
             caps = Caps(limits, shortlist)
@@ -117,7 +118,7 @@ class Recommender:
             if limits and len(selected.best) > len(search.kept):
                 search.kept = shortlist.fids[selected.best]
                 search.unwanted = caps.used_up(selected.best)
-        shown = np.append(earlier, identities(shortlist.fids[selected.best]))
+        shown = np.concatenate([earlier, identities(shortlist.fids[selected.best])])
         return _response(shortlist, selected, search)._replace(next_page=page_token(shown))
 
     def _search(self, request: pb.RecommendRequest, context: Query) -> Search:
@@ -147,7 +148,9 @@ class Recommender:
         if request.similar_to or (named is None and default is None and self._random_share is None):
             return None
         explore = explore_of(named, k, default or BEST_FIRST)
-        return SlateRequest(explore, request.request_id or uuid.uuid4().hex, self._random_share)
+        return SlateRequest(
+            explore, request.request_id or secrets.token_hex(16), self._random_share
+        )
 
 
 def _response(shortlist: Shortlist, selected: Selected, search: Search) -> TopItems:
@@ -161,13 +164,16 @@ def _response(shortlist: Shortlist, selected: Selected, search: Search) -> TopIt
     )
     if shortlist.outcomes is None:
         return top
-    outcomes, ranked = shortlist.outcomes.take(best), len(best) - trials
-    is_first = (outcomes.views == 0) & (outcomes.arrived_s >= 0)
-    waits_s = np.maximum(search.context.event_ts_us / 1e6 - outcomes.arrived_s, 0)
+    outcomes, ranked, now_s = (
+        shortlist.outcomes.take(best),
+        len(best) - trials,
+        search.context.event_ts_us / 1e6,
+    )
+    each = zip(outcomes.views.tolist(), outcomes.arrived_s.tolist(), strict=True)
     logged = {
         SOURCE: top.logged.get(SOURCE, ["model"] * ranked)[:ranked] + ["trial"] * trials,
-        WAIT: np.where(is_first, waits_s, np.nan),
-        CATALOG: np.full(len(best), top.among),
+        WAIT: [math.nan if views or at_s < 0 else max(now_s - at_s, 0.0) for views, at_s in each],
+        CATALOG: [top.among] * len(best),
     }
     return top._replace(
         reasons=top.reasons[:ranked] + ["new"] * trials, logged={**top.logged, **logged}

@@ -7,7 +7,6 @@ So the propensities stay exact, given the trials.
 from __future__ import annotations
 
 from collections import Counter
-from dataclasses import replace
 from typing import TYPE_CHECKING, NamedTuple
 
 import numpy as np
@@ -29,6 +28,7 @@ if TYPE_CHECKING:
     from trilith.serving.recommend.shortlist import Search, Shortlist
 
 _NONE = np.empty(0, np.int64)
+_NO_SLATE = Slate(_NONE, np.empty(0), np.empty(0), np.empty(0, np.bool_), np.empty(0))
 # The mean chance of an item on trial to be in a slate. Views arrive late, so a lone item would get far too many.
 _MOST_CHANCE = 0.1
 
@@ -107,24 +107,26 @@ def select(shortlist: Shortlist, search: Search, caps: Caps, trial_share: float)
     trials, chances = _trials(shortlist, caps, allowed, search, trial_share)
     for one in trials.tolist():
         allowed = allowed[allowed != one]
-    allowed = caps.narrowed(np.append(trials, allowed))[len(trials) :]
-    slate = Slate(_NONE, *np.empty((2, 0)), np.empty(0, np.bool_), np.empty(0))
+    if search.request.max_per:
+        allowed = caps.narrowed(np.append(trials, allowed))[len(trials) :]
+    slate = _NO_SLATE
     if len(allowed) and (places := search.k - len(trials)):
         wanted = wanted._replace(explore=Explore(wanted.explore.policy, places))
         own = None if deviations is None else deviations[allowed]
         slate = choose_slate(wanted, scores[allowed], own, are_logits=shortlist.are_logits)
-    best = np.append(allowed[slate.candidates], trials)
+    best, parts = (
+        allowed[slate.candidates],
+        [slate.scores, slate.propensities, slate.greedy, slate.greedy_scores],
+    )
     if len(trials):
-        own = scores[trials].astype(np.float64)
+        best, own = np.concatenate([best, trials]), scores[trials]
         own = 0.5 + 0.5 * np.tanh(0.5 * own) if shortlist.are_logits else own
-        slate = replace(
-            slate,
-            scores=np.append(slate.scores, own),
-            propensities=np.append(slate.propensities, chances),
-            greedy=np.append(slate.greedy, np.zeros(len(trials), np.bool_)),
-            greedy_scores=np.append(slate.greedy_scores, own),
-        )
-    return Selected(best, replace(slate, candidates=np.arange(len(best))), len(trials))
+        parts = [
+            *map(
+                np.concatenate, zip(parts, (own, chances, [False] * len(trials), own), strict=True)
+            )
+        ]
+    return Selected(best, Slate(np.arange(len(best)), *parts, slate.is_random), len(trials))
 
 
 def _trials(

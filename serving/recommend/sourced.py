@@ -12,7 +12,6 @@ import pyarrow as pa
 
 from trilith.model.features.entries import identities
 from trilith.model.fids import IDENTITY_MASK, is_anonymous, slot_prefix
-from trilith.model.packed import packed_name
 from trilith.model.recommender.clicks import CLICKS
 from trilith.model.recommender.guests import guest_items
 from trilith.model.recommender.kernels.merges import HISTORY_HEAD
@@ -81,6 +80,7 @@ class SourcedRetriever(Retriever):
         features = {one.name: one for one in predictor.spec.with_fids}
         self._user, self._item = features[model.options.user], features[model.options.item]
         self._guest = features[model.options.guest or model.options.user]
+        self._schema = pa.schema([(self._item.columns[0], pa.string())])
         self._lock = threading.Lock()
         vectors = next(
             (one for one in self._retrieval.sources if isinstance(one, NearVectors)), None
@@ -96,7 +96,7 @@ class SourcedRetriever(Retriever):
     def warm_up(self) -> None:
         retrieval, pull = self._retrieval, self._predictor.pull
         with self._lock:
-            requests = self._requests(np.zeros(1, np.uint64), self._identities(["0"]), 0.0)
+            requests = self._requests(np.zeros(0, np.uint64), self._identities(["0"]), 0.0)
             contexts = np.zeros((1, len(retrieval.state.contexts)), np.uint64)
             found = retrieval.retrieve(retrieval.in_feed(requests, contexts, pull), DEFAULT_K, pull)
         if (clicks := retrieval.clicks) is not None:
@@ -130,7 +130,7 @@ class SourcedRetriever(Retriever):
             had = np.append(session, self._guests_items(users[1:]))
         excluded = np.concatenate([search.excluded, similar_to, had])[None]
         served = _Served(
-            *(self._predictor, retrieval, self._filtered, weights, context, self._item.columns[0]),
+            *(self._predictor, retrieval, self._filtered, weights, context, self._schema),
             staleness_s=weights.version.staleness_s(self._clock.now_us()),
             is_similar=bool(len(similar_to)),
         )
@@ -178,7 +178,7 @@ class SourcedRetriever(Retriever):
     def _users(self, batch: Batch, guest: str) -> U64:
         """Return the distinct feature IDs of a request's user and guests, in that order, without placeholders."""
         columns = batch.columns
-        users = np.append(columns[self._user.name].fids, columns[self._guest.name].fids)
+        users = np.concatenate([columns[self._user.name].fids, columns[self._guest.name].fids])
         if guest:
             given = values_of(self._guest, [guest], self._predictor.spec).astype(np.uint64)
             users = np.append(users, given | slot_prefix(self._guest.name, self._guest.slot))
@@ -193,7 +193,6 @@ class SourcedRetriever(Retriever):
 
     def _requests(self, users: U64, session: I64, now_s: float) -> Requests:
         """Return a request whose history joins those of `users`, followed by the items of the session."""
-        users = users[~is_anonymous(users)]
         history = np.zeros((1, self._retrieval.state.history_width), np.float32)
         if len(users):
             stored = self._predictor.pull({USERS: users})[USERS]
@@ -212,14 +211,14 @@ class SourcedRetriever(Retriever):
 
 @dataclass(slots=True)
 class _Served:
-    """What all shortlists of one request share. `column` is that of the items."""
+    """What all shortlists of one request share. `schema` has the column of the items."""
 
     predictor: Predictor
     retrieval: Retrieval
     filtered: FilteredItems
     weights: ModelWeights
     context: Query
-    column: str
+    schema: pa.Schema
     staleness_s: float
     is_similar: bool
 
@@ -287,15 +286,17 @@ class _Listed(Shortlist):
             inputs = clicks.at(self._inputs[best], np.arange(len(best)))
             probabilities = clicks.probabilities(served.weights.dense[CLICKS], inputs)
             deviations = self.deviations[best].astype(np.float32)
-            logged = {packed_name(clicks.names): inputs, SOURCE: self._sources}
+            logged = {clicks.column: inputs, SOURCE: self._sources}
         prediction = Prediction(
             *(probabilities, served.weights.version, served.staleness_s, {}),
             model=served.predictor.name,
             deviations=deviations,
         )
-        shown = pa.RecordBatch.from_pydict({served.column: pa.array(self._chosen, pa.string())})
+        shown = pa.RecordBatch.from_arrays(
+            [pa.array(self._chosen, pa.string())], schema=served.schema
+        )
         among = max(sum(map(len, served.predictor.replica.readers(ITEMS))) - 1, 0)
-        query = replace(served.context, candidates=shown)
+        query = replace(served.context, candidates=shown, is_ordered=True)
         return TopItems(self._chosen, query, prediction, among, self._reasons, logged=logged)
 
     def _by_similarity(self) -> I64:

@@ -263,7 +263,12 @@ class ModelHandlers:
         request_id = request.request_id or best.prediction.request_id
         if self._impressions is not None and best.items:
             request_id = self._impressions.offer(
-                best.shown(), best.prediction, request_id, caller, will_report=request.will_report
+                best.query,
+                best.prediction,
+                request_id,
+                caller,
+                will_report=request.will_report,
+                more=best.logged,
             )
         if self._answers is not None:
             self._answers.inc()

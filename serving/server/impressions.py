@@ -10,6 +10,7 @@ import threading
 import uuid
 from collections import defaultdict, deque
 from dataclasses import dataclass
+from types import MappingProxyType
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
@@ -20,7 +21,7 @@ import xxhash
 from trilith.base.clock import SystemClock
 from trilith.base.stopwatch import Stopwatch
 from trilith.model.arrow import take
-from trilith.model.packed import members_of
+from trilith.model.packed import members_of, pack
 from trilith.model.slates import LEAST_MEAN_SIZE
 from trilith.serving.errors import TooLateError
 from trilith.serving.predict.cells import WireRequest, columns_of
@@ -29,7 +30,7 @@ from trilith.serving.prediction import ServedFeatures
 from trilith.serving.receipts import LONGEST_RECEIPT, RECEIPT_KEY, AwaitedReceipts
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Iterator, Sequence
+    from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 
     from trilith.base.arrays import I64
     from trilith.base.clock import Clock
@@ -85,6 +86,7 @@ class _Responded(NamedTuple):
     prediction: Prediction
     size: int  # approximate bytes of its records
     will_report: bool
+    more: Mapping[str, Any]
 
 
 class ImpressionLog:
@@ -125,10 +127,12 @@ class ImpressionLog:
         caller: Caller,
         *,
         will_report: bool = False,
+        more: Mapping[str, Any] = MappingProxyType({}),
     ) -> str:
         """Queue a response's shown candidates for logging, subject to sampling, and return the request ID.
 
         will_report: Log all candidates, because the client will report which of them it showed.
+        more: Further columns, each with a value for each candidate. NaN is missing, and a matrix is packed.
         Raises TooLateError if the client has stopped waiting, so that no response is sent without being
         logged.
         """
@@ -144,6 +148,7 @@ class ImpressionLog:
         context, candidates = query.sizes()
         if prediction.known is not None:
             candidates += prediction.known.nbytes
+        candidates += sum(getattr(one, "nbytes", 0) for one in more.values())
         context += len(request_id)
         size = candidates + context * (query.size if will_report else shown)
         is_too_much = candidates // query.size + context > _LONGEST_BYTES
@@ -152,7 +157,7 @@ class ImpressionLog:
             is_too_much |= self._bytes + size > _MOST_BYTES
             if not is_too_much:
                 self._bytes += size
-                responded = _Responded(request_id, query, prediction, size, will_report)
+                responded = _Responded(request_id, query, prediction, size, will_report, more)
                 if receipt is None:
                     self._waiting.append(responded)
                 else:
@@ -279,7 +284,7 @@ def impressions(
     alike: dict[tuple[object, ...], list[_Responded]] = defaultdict(list)
     for one in responded:
         explores, known = one.prediction.slate is not None, one.prediction.known
-        kind = explores, one.will_report, None if known is None else id(known.spec)
+        kind = explores, one.will_report, None if known is None else id(known.spec), *one.more
         query = one.query
         if isinstance(query, WireRequest):
             alike[query.columns, kind].append(one)
@@ -330,6 +335,9 @@ def _batch(responded: Sequence[_Responded], settings: ImpressionSettings) -> pa.
         served = ServedFeatures.selected(known, order).columns()
         replaced = {member for name in served for member in members_of(name)}
         columns = {name: one for name, one in columns.items() if name not in replaced} | served
+    for name in responded[0].more:
+        values = np.concatenate([one.more[name] for one in responded])[order]
+        columns[name] = pack(values) if values.ndim > 1 else pa.array(values, from_pandas=True)
     items = columns.get(settings.item) if settings.item is not None else order - firsts[of]
     mine = {
         REQUEST: take(pa.array([one.request_id for one in responded]), of),

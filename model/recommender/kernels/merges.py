@@ -24,6 +24,8 @@ _ONE = np.float32(1)
 HISTORY_EVENTS, HISTORY_USED, HISTORY_HEAD = range(3)
 ENTRY = 3
 COUNT_SHIFT, WEIGHT_SHIFT, HIGH_BITS, BYTE = 16, 24, 0xFFFF, 0xFF
+# The code of a weight is 128, plus 8 for each doubling.
+UNIT_CODE, CODES_PER_DOUBLING = 128, 8
 
 # An item's counts: its first event's time plus 1, its latest event's time, and one count for each half-life.
 FIRST, LATEST, COUNTS = range(3)

@@ -1,0 +1,95 @@
+"""The kernels of a feed, against plain references."""
+
+import numpy as np
+import pytest
+
+from trilith.model.recommender.exposure import AddOutcomes, Outcomes
+from trilith.model.recommender.kernels.feed import (
+    first_unseen,
+    write_ignored,
+    write_inputs,
+    write_rates,
+)
+from trilith.model.recommender.tables import (
+    HALF_LIVES_S,
+    AddToHistory,
+    KeepBestLatest,
+    doubles,
+    entries_of,
+    history_entries,
+)
+from trilith.ps.merge_rules import words_of
+
+DAY_S, LARGE = 86_400, (1 << 47) + 5
+# A user, an item, a time and a weight.
+VIEWS = [(0, 3, 0, 0.5), (0, LARGE, 0, 1), (0, 3, DAY_S, 0.25), *[(1, 4, DAY_S, 1)] * 5]
+
+
+def views():
+    users, items, times_s, weights = map(np.array, zip(*VIEWS, strict=True))
+    rows = np.zeros((3, 14), np.float32)
+    AddToHistory().add(rows, users, history_entries(items, times_s, weights.astype(np.float32)))
+    return words_of(rows), rows.shape[1]
+
+
+def test_the_first_unseen_items_keep_their_order():
+    out = np.empty((3, 3), np.int64)
+    first_unseen(*views(), np.array([LARGE, 4, 3, 7]), out.reshape(-1))
+    assert out.tolist() == [[4, 7, -1], [LARGE, 3, 7], [LARGE, 4, 3]]
+
+
+def test_ignored_views_leave_out_clicks_and_fade_with_age():
+    users, items, clicks = np.array(
+        [[0, 3, 0], [0, LARGE, 0], [0, 4, 0], [1, 4, 0], [1, 4, 4], [2, 3, 0]]
+    ).T.copy()
+    out = np.empty((3, 6), np.float32)
+    write_ignored(*views(), np.full(3, 2.0 * DAY_S), users, items, clicks, out.reshape(-1))
+    wanted = [
+        [1, 1, 0, 3, 1, 0],
+        [1 / 2, 1 / 3, 0, 3 / 2, 1 / 2, 0],
+        np.log1p([0.3] * 3 + [0.5] * 2 + [0]),
+    ]
+    assert out == pytest.approx(np.array(wanted))
+
+
+def test_rates_compare_decayed_clicks_with_those_expected():
+    random = np.random.default_rng(1)
+    items, times_s = random.integers(0, 3, 200), random.uniform(1, 3 * DAY_S, 200)
+    seen, clicks = random.random(200), random.random(200) < 0.2
+    rows, entries = (
+        np.zeros((5, 28), np.float32),
+        np.column_stack([times_s, seen, clicks]).view(np.float32),
+    )
+    for places in (items, np.full(200, 4)):
+        AddOutcomes().add(rows, places, entries)
+    places, out = np.array([2, 3, 0, 2]), np.empty((2, 5, 4), np.float32)
+    write_rates(
+        Outcomes.of(rows).rows.reshape(-1), HALF_LIVES_S, np.array([0.3]), places, out.reshape(-1)
+    )
+    left, is_own = (
+        np.exp2((times_s - times_s.max()) / HALF_LIVES_S[:, None]),
+        items[:, None] == places,
+    )
+    expected = 0.3 * (left * seen) @ is_own
+    wanted = [np.log(((left * clicks) @ is_own + 0.5) / (expected + 0.5)), np.log1p(expected)]
+    assert out == pytest.approx(np.array(wanted), abs=1e-5)
+
+
+def test_inputs_have_the_shares_within_each_request():
+    random = np.random.default_rng(1)
+    x, (related, scores) = random.random((2, 205), np.float32), random.random((2, 205), np.float32)
+    out = np.empty((205, 5), np.float32)
+    write_inputs(x.reshape(-1), related, scores, np.array([0, 5, 5, 205]), out.reshape(-1))
+    for own, whole in ((slice(5), 0.05), (slice(5, 205), 1)):
+        shares = [
+            np.log(whole * one / one.sum() + 1e-5) + 5
+            for one in (np.exp(scores[own]), related[own])
+        ]
+        assert pytest.approx(np.array([0 * shares[0], *shares, *x[:, own]]), abs=1e-5) == out[own].T
+
+
+def test_a_promising_item_can_fall_and_is_then_replaced():
+    rows = np.zeros((1, 8), np.float32)
+    entries = entries_of(np.array([1, 2, 1, 3]), np.array([9.0, 5.0, 2.0, 4.0]))
+    KeepBestLatest().add(rows, np.zeros(4, np.int64), entries)
+    assert doubles(rows).tolist() == [[3, 4, 2, 5]]
