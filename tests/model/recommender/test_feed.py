@@ -73,8 +73,8 @@ def test_a_new_item_starts_from_what_is_known_about_its_attribute(kind):
         model.partial_fit(shown)
     model.partial_fit({"item": [5_000, 5_001], "size": [0, 1]})
     best = model.recommend("ada", 2, exclude=range(1_200), request_id="r")
-    by_item = dict(zip(best.items, best.probabilities, strict=True))
-    assert by_item["5001"] > 2 * by_item["5000"]
+    odds = dict(zip(best.items, best.probabilities / (1 - best.probabilities), strict=True))
+    assert odds["5001"] > 5 * odds["5000"]
 
 
 def test_the_click_model_trains_on_the_inputs_that_were_served():
