@@ -38,7 +38,6 @@ AGENTS = {
     "rules": "item-to-item +",
     "two-stages": "two stages +",
     "trilith": "feed",
-    "genres": "feed with genres",
     "context": "feed with genres and gender",
 }
 BASELINES = {"popular": Popularity, "rules": ItemToItem, "two-stages": TwoStages}
@@ -57,26 +56,30 @@ TUNED = {
 
 
 class Scenario(NamedTuple):
-    """The worlds and agents of a table, and its changes to the worlds."""
+    """The worlds and agents of a table, and its changes to the worlds. Only --full runs more than `usual`."""
 
     title: str
     worlds: tuple[str, ...]
+    usual: tuple[str, ...]
     agents: tuple[str, ...]
     changes: Mapping[str, Any]
 
 
+_FOUR = ("news-warm", "movies-cold", "movies-warm", "beauty-warm")
 SCENARIOS = {
-    "pure": Scenario("clicks per request", tuple(WORLDS), tuple(AGENTS)[:6], {}),
+    "pure": Scenario("clicks per request", tuple(WORLDS), _FOUR, tuple(AGENTS)[:6], {}),
     "outside": Scenario(
         "with one outside event per request",
-        ("news-warm", "movies-cold", "movies-warm", "beauty-warm"),
+        _FOUR,
+        ("news-warm", "beauty-warm"),
         ("recommender", "two-stages", "trilith"),
         {"outside": 1},
     ),
     "attributes": Scenario(
         "a tenth of the movies are new",
         ("movies-warm", "movies-cold"),
-        ("two-stages", "trilith", "genres", "context"),
+        ("movies-warm",),
+        ("trilith", "context"),
         {"withheld": 0.1},
     ),
 }
@@ -88,7 +91,7 @@ def make_agent(name: str, site: Site, world: str, seed: int) -> Agent:
         return BASELINES[name](site, seed, TUNED[world][[*BASELINES].index(name)])
     if name == "random":
         return Random(site, seed, Tuning())
-    genres, gender = name in ("genres", "context"), name == "context"
+    genres = gender = name == "context"
     return Trilith(site, seed, label=name != "recommender", genres=genres, gender=gender)
 
 
@@ -124,8 +127,10 @@ def find(effort: Effort) -> Finding:
 
     tables, plots = [], []
     for part in selected([*SCENARIOS], SCENARIOS):
-        title, usual_worlds, usual_agents, changes = SCENARIOS[part]
-        names, agents = selected(usual_worlds, WORLDS), selected(usual_agents, AGENTS)
+        title, all_worlds, usual, usual_agents, changes = SCENARIOS[part]
+        names, agents = selected(all_worlds, WORLDS), selected(usual_agents, AGENTS)
+        if effort.size != "full" and WORLDS.keys().isdisjoint(effort.only):
+            names = [one for one in names if one in usual]
         if effort.size == "quick":
             names, changes = names[:1], {**changes, "requests": 300}
         if not (names and agents):
