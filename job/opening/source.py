@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, cast
 
 from trilith.ingest.errors import SourceError
+from trilith.ingest.joiner.spec import POSITION
 from trilith.ingest.kafka.payload import is_of_message
 from trilith.ingest.sources.constant_columns import ConstantColumnsReader
 from trilith.ingest.sources.file_source import FileSource
@@ -29,6 +30,7 @@ from trilith.ingest.stream.events import ACTION_DELAY, COUNTER
 from trilith.job.opening.events import events_address, events_section
 from trilith.job.opening.reader import reader_of, reader_of_job
 from trilith.job.recipe.examples import event_time_of, label_of
+from trilith.job.recipe.recommender import has_selection_rules
 from trilith.job.schema.columns import logged_position, reject_absent
 from trilith.job.schema.compatibility import require
 from trilith.job.schema.document import url_or_path
@@ -112,7 +114,8 @@ def open_source(
                 return _open_table(job, section, table, wanted, errors, also)
         find = DataFileFinder(path)
         if also:
-            plain = reader_of_job(job, [*wanted, *_there(plain, find(), also)])
+            there = {*_there(plain, find(), also), *_of_impressions(job)}
+            plain = reader_of_job(job, [*wanted, *(name for name in also if name in there)])
         if section.follow:
             require(job.document, "followed source")
         keys = _needed(job, wanted, errors)
@@ -193,6 +196,14 @@ def _there(reader: Reader, files: Sequence[DataFile], names: Sequence[str]) -> l
         with suppress(SourceError):
             known.update(reader.columns(file))
     return [name for name in names if name in known]
+
+
+def _of_impressions(job: LoadedJob) -> list[str]:
+    """Return the optional columns to read from every file. Without its label, an impression is a positive event."""
+    label = job.settings.label
+    if not has_selection_rules(job):
+        return []
+    return [POSITION] if label is None else [POSITION, label.column]
 
 
 def _needed(job: LoadedJob, wanted: Sequence[str], errors: ErrorLocations) -> Sequence[str]:

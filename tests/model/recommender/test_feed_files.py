@@ -1,0 +1,32 @@
+"""A feed that reads files, which may lack its label."""
+
+import pytest
+
+import trilith
+
+pytestmark = pytest.mark.system
+
+EVENTS = "user,item\nada,1\nbo,2\n"
+
+
+def job_of(folder, *texts):
+    for number, text in enumerate(texts):
+        (folder / f"{number}.csv").write_text(text)
+    return {
+        "job": "shop",
+        "source": {"format": "csv", "path": str(folder / "*.csv")},
+        "event_time": {"records_per_s": 1},
+        "features": [{"name": name, "kind": "categorical"} for name in ("user", "item")],
+        "model": {"kind": "recommender", "user": "user", "item": "item"},
+        "label": {"column": "click"},
+        "admin": "off",
+        "status_page": "off",
+    }
+
+
+def test_the_label_is_read_although_the_first_and_last_files_lack_it(tmp_path):
+    job = trilith.Job(
+        job_of(tmp_path, EVENTS, "user,item,click\ncy,1,0\ncy,2,1\n", "user,item\ndi,3\n")
+    )
+    job.train()
+    assert {*job.model.recommend("cy").items} == {"1", "3"}
