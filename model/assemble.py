@@ -241,6 +241,9 @@ def _without(
     """Separate the rejected rows of a batch from the others."""
     if not rejections:
         return Assembled(batch, (), numbers)
+    # An optional column can be the reason by its absence.
+    for name in {one.column for one in rejections.values()} - {*columns.schema.names}:
+        columns = columns.append_column(name, pa.nulls(columns.num_rows))
     bad_rows = [
         BadRow(row, found.reason, shown(columns.column(found.column)[row]))
         for row, found in sorted(rejections.items())

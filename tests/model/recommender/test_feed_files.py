@@ -30,3 +30,9 @@ def test_the_label_is_read_although_the_first_and_last_files_lack_it(tmp_path):
     )
     job.train()
     assert {*job.model.recommend("cy").items} == {"1", "3"}
+
+
+def test_a_record_with_a_position_is_quarantined_if_its_file_has_no_label(tmp_path):
+    job = job_of(tmp_path, EVENTS + "cy,3\n" * 200, "user,item,clicked,position\ncy,1,0,0\n")
+    found = trilith.Job(job).train()
+    assert found.quarantined == {"label 'click' is missing, but the record has a position": 1}
