@@ -67,13 +67,17 @@ class EventWeights(LabelSpec):
             return found
         column = self.click.column
         has_label = _has_value(rows, column)
-        # Without this check, the impressions of a misspelled label would all count as positive events.
-        problem = f"is missing, but the record has a {POSITION_COLUMN}"
-        rows.reject(_has_value(rows, POSITION_COLUMN) & ~has_label, "label", column, problem)
         if has_label.any():
-            aside = rows.aside()
-            found[has_label] = self.click.extract(aside)[has_label]
+            labels = self.click.extract(aside := rows.aside())
+            # More strings mean a missing number than a missing ID, such as NA.
+            has_label[[at for at, one in aside.rejections.items() if one.is_missing]] = False
+            found[has_label] = labels[has_label]
             rows.rejections |= {at: one for at, one in aside.rejections.items() if has_label[at]}
+        if rows.says(POSITION_COLUMN):
+            # Without this check, the impressions of a misspelled label would all count as positive events.
+            has_position = ~rows.numbers(POSITION_COLUMN, POSITION_COLUMN).missing
+            problem = f"is missing, but the record has a {POSITION_COLUMN}"
+            rows.reject(has_position & ~has_label, "label", column, problem)
         return found
 
 

@@ -36,3 +36,9 @@ def test_a_record_with_a_position_is_quarantined_if_its_file_has_no_label(tmp_pa
     job = job_of(tmp_path, EVENTS + "cy,3\n" * 200, "user,item,clicked,position\ncy,1,0,0\n")
     found = trilith.Job(job).train()
     assert found.quarantined == {"label 'click' is missing, but the record has a position": 1}
+
+
+def test_na_is_no_label_and_no_position(tmp_path):
+    text = "user,item,click,position\n,1,NA,NA\nada,2,NA,NA\nada,1,0,0\n"
+    found = trilith.Job(job_of(tmp_path, text)).train()
+    assert (found.examples, found.catalog_updates, found.quarantined) == (2, 1, {})
