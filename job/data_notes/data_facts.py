@@ -20,6 +20,7 @@ from trilith.model.event_time import OffsetClock
 from trilith.model.features import FidFeature
 from trilith.model.features.rows import InputRows
 from trilith.model.fids import missing_fid, slot_prefix
+from trilith.model.recommender.impressions import CLICK
 from trilith.ps.stream import title_of
 from trilith.worker.stream.batching import Sizes
 from trilith.worker.stream.preparation import exploded, prepare, with_corrected_times
@@ -176,6 +177,8 @@ class _SampleTotals:
         self._usability = Usability(plan.train.max_unusable)
         self._records = self._unusable = self._examples = self._retimed = 0
         self._labels, self._labelled = 0.0, 0
+        # Whether a feed has records that are no impressions, whose labels are weights.
+        self._has_events = False
         self._times: list[int] = []
         self._blamed: Counter[tuple[str, str | None]] = Counter()
         self._columns = _Columns(plan.examples.features)
@@ -207,6 +210,8 @@ class _SampleTotals:
         self._usability.record(records.end - records.begin, rejected)
         self._blamed.update((one.reason, one.value) for one in rejected)
         self._examples += batch.size
+        if batch.impressions is not None:
+            self._has_events |= bool(np.isnan(batch.impressions[:, CLICK]).any())
         if batch.labels is not None:
             first = batch.labels if batch.labels.ndim == 1 else batch.labels[:, 0]
             if not self._plan.examples.label.loss.of_numbers:
@@ -233,7 +238,7 @@ class _SampleTotals:
             usable=self._records - self._unusable,
             examples=self._examples,
             positives=None
-            if of_numbers or not self._plan.train.metrics.has_labels
+            if of_numbers or self._has_events or not self._plan.train.metrics.has_labels
             else round(self._labels),
             mean_label=self._labels / self._labelled if of_numbers and self._labelled else None,
             first_us=min(self._times) if is_timed else None,

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from itertools import chain, islice
 from typing import TYPE_CHECKING
 
@@ -11,6 +12,7 @@ from trilith.base.units import format_duration
 from trilith.ingest.sources.memory import MemorySource
 from trilith.job.recipe.delay import delay_of
 from trilith.job.schema.document import ErrorLocations
+from trilith.model.errors import FeatureError
 from trilith.model.event_time import EventTimeSpec
 from trilith.model.features.rows import InputRows
 from trilith.model.recommender.events import EventWeights
@@ -38,6 +40,28 @@ def check(poll: DataPreview) -> Iterator[str]:
                         f"feature {feature.name} reads {by_way}, {reported[label]}, which is unknown at "
                         "request time: leave it out"
                     )
+
+
+def check_feed(poll: DataPreview) -> Iterator[str]:
+    """Yield a warning if a feed's events lack the label's column, because that may have another name."""
+    label, settings = poll.examples.label, poll.job.settings
+    if not isinstance(label, EventWeights) or label.click is None:
+        return
+    if settings.join or settings.stages or isinstance(poll.source, MemorySource):
+        return
+    name, has_events = label.click.column, False
+    for head in poll.heads:
+        columns, _ = poll.examples.features.with_computed(head.columns)
+        rows = InputRows(columns, np.empty(0, np.int64), poll.examples.features.missing)
+        if rows.says(name):
+            return
+        with suppress(FeatureError):  # training reports it
+            has_events |= bool(label.has_user(rows).any())
+    if has_events:
+        yield (
+            f"the first records have no column {name}, so they count as positive events; if they are "
+            "impressions, set label.column to the column of their clicks"
+        )
 
 
 def check_delays(poll: DataPreview) -> Iterator[str]:

@@ -72,6 +72,7 @@ _CHECKS: Sequence[Callable[[DataPreview], Iterable[str]]] = (
     order.check,
     times.check,
     labels.check,
+    labels.check_feed,
     labels.check_delays,
     ids.check,
     texts.check_lists,

@@ -43,10 +43,7 @@ class EventWeights(LabelSpec):
         rows.reject(
             _ids(rows, self.column) == MISSING_IDENTITY, _SUBJECT, self.column, "is missing"
         )
-        has_user: Bool = _ids(rows, self.user) != MISSING_IDENTITY
-        if self.guest is not None:
-            has_user |= _ids(rows, self.guest) != MISSING_IDENTITY
-        clicks = self.clicks(rows)
+        has_user, clicks = self.has_user(rows), self.clicks(rows)
         is_event = np.isnan(clicks)
         has_user &= is_event
         others = np.where(is_event, np.float32(0), clicks)
@@ -58,6 +55,13 @@ class EventWeights(LabelSpec):
         rows.reject(has_user & ~is_type.any(axis=1), _SUBJECT, self.event, problem)
         weights = np.array([weight for _, weight in self.weights], np.float32)
         found: F32 = np.where(has_user, weights[is_type.argmax(axis=1)], others)
+        return found
+
+    def has_user(self, rows: InputRows) -> Bool:
+        """Return a mask of the records that have a user or a guest."""
+        found: Bool = _ids(rows, self.user) != MISSING_IDENTITY
+        if self.guest is not None:
+            found |= _ids(rows, self.guest) != MISSING_IDENTITY
         return found
 
     def clicks(self, rows: InputRows) -> F32:

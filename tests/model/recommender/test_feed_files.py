@@ -1,8 +1,13 @@
 """A feed that reads files, which may lack its label."""
 
+import json
+
 import pytest
 
 import trilith
+from trilith.job.data_notes.data_facts import data_facts
+from trilith.job.planner import resolve
+from trilith.job.schema.job_file import load_job
 
 pytestmark = pytest.mark.system
 
@@ -42,3 +47,19 @@ def test_na_is_no_label_and_no_position(tmp_path):
     text = "user,item,click,position\n,1,NA,NA\nada,2,NA,NA\nada,1,0,0\n"
     found = trilith.Job(job_of(tmp_path, text)).train()
     assert (found.examples, found.catalog_updates, found.quarantined) == (2, 1, {})
+
+
+@pytest.mark.parametrize(
+    ("text", "positives", "warns"),
+    [
+        ("user,item,clicked\nada,1,0\nada,2,1\n", None, True),
+        ("user,item,click\nada,1,0\nada,2,1\n", 1, False),
+        ("user,item,click\nada,1,0\nada,2,\n", None, False),
+        ("user,item\n,1\n,2\n", None, False),
+    ],
+)
+def test_validation_tells_impressions_from_events(tmp_path, text, positives, warns):
+    (path := tmp_path / "job.yaml").write_text(json.dumps(job_of(tmp_path, text)))
+    found = data_facts(resolve(load_job(path)))
+    assert found.positives == positives
+    assert any("have no column click" in note for note in found.notes) == warns
