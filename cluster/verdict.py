@@ -144,7 +144,10 @@ def _of_model(metrics: ProgressiveMetrics) -> Verdict:
     if metrics.retrieval is None:
         return _of_predictions(metrics)
     found = _of_recommendations(metrics.retrieval)
-    if not metrics.spec.has_labels:
+    # A feed may have had only outside events.
+    if not metrics.spec.has_labels or (
+        metrics.retrieval.total().requests and not metrics.totals().examples
+    ):
         return found
     verdict = _of_predictions(metrics)
     if metrics.retrieval.total().requests < _LEAST_REQUESTS:

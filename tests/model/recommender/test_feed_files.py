@@ -63,3 +63,9 @@ def test_validation_tells_impressions_from_events(tmp_path, text, positives, war
     found = data_facts(resolve(load_job(path)))
     assert found.positives == positives
     assert any("have no column click" in note for note in found.notes) == warns
+
+
+def test_a_feed_without_impressions_is_judged_by_its_recommendations():
+    model = trilith.Model("recommender", label="click")
+    model.fit({"user": [n // 2 for n in range(200)], "item": [7, 9] * 100})
+    assert model.metrics["verdict"].startswith("Recommends")
