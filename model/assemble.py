@@ -6,6 +6,7 @@ from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING
 
 import numpy as np
+import pyarrow as pa
 
 from trilith.model.arrow import is_list, nulls, plain
 from trilith.model.batch import Batch, FidColumn
@@ -21,8 +22,6 @@ from trilith.model.values import shown, texts
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
-
-    import pyarrow as pa
 
     from trilith.base.arrays import F32, F64, I64, Bool
     from trilith.model.calibration import NegativeSampling

@@ -2,6 +2,8 @@
 
 import json
 
+import numpy as np
+import pyarrow as pa
 import pytest
 
 import trilith
@@ -38,9 +40,15 @@ def test_the_label_is_read_although_the_first_and_last_files_lack_it(tmp_path):
 
 
 def test_a_record_with_a_position_is_quarantined_if_its_file_has_no_label(tmp_path):
-    job = job_of(tmp_path, EVENTS + "cy,3\n" * 200, "user,item,clicked,position\ncy,1,0,0\n")
-    found = trilith.Job(job).train()
+    job = trilith.Job(
+        job_of(tmp_path, EVENTS + "cy,3\n" * 200, "user,item,clicked,position\ncy,1,0,0\n")
+    )
+    found = job.train()
     assert found.quarantined == {"label 'click' is missing, but the record has a position": 1}
+    # A stream may lack the column altogether.
+    examples = job.model._engine("test").plan.examples
+    records = pa.RecordBatch.from_pydict({"user": [1], "item": [1], "position": [0]})
+    assert len(examples.assemble(records, np.zeros(1, np.int64)).bad_rows) == 1
 
 
 def test_na_is_no_label_and_no_position(tmp_path):
