@@ -146,7 +146,8 @@ class ExampleSpec:
         if statistics is not None and statistics.numbers:
             numbers = statistics.numbers_of(rows)
         extracted = self.features.extract(columns, event_ts_us)
-        ids, clicks = extracted.columns, np.float32(0)
+        ids = extracted.columns
+        clicks: F32 | np.float32 = np.float32(0)
         if isinstance(self.label, EventWeights):
             clicks = self.label.clicks(rows)
             ids = self._clearing(ids, rows, (labels == 0) & np.isnan(clicks))

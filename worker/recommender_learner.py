@@ -27,6 +27,7 @@ if TYPE_CHECKING:
 
     from trilith.base.arrays import F32, I64, U64
     from trilith.model.batch import Batch
+    from trilith.model.features.enricher import Pull
     from trilith.model.models.recommender import Recommending
     from trilith.model.recommender.retrieval import Retrieved
     from trilith.model.recommender.updates import Changes
@@ -108,7 +109,8 @@ class RecommenderLearner(SynchronousLearner):
         users, guests, items = self._ids(batch)
         trained = self._retrieval.events(self._client.pull)
         sampled = max(_LEAST_REQUESTS, math.ceil(batch.size * _ALL_EVENTS / max(trained, 1)))
-        state, pull = self._retrieval.state, self._client.pull
+        state = self._retrieval.state
+        pull: Pull = self._client.pull
         others = [hidden_in(state, batch, users, guests, items, pull)] if state.hides else []
         if guests is not None:
             others.append(logins := logins_of(state, batch, users, guests, items, pull))

@@ -114,7 +114,7 @@ class RecommenderModel(ModelOptions):
         slots = {field.name: field.slot for field in layout.fields}
         sizes = self.neighbors, self.history
         spans = {name: (own.start, own.stop) for name, own in layout.spans.items()}
-        attributes, numbers = [], []
+        attributes, numbers = list[ItemAttribute](), list[ItemAttribute]()
         for one in layout.attributes:
             found = ItemAttribute(
                 one.name, int(attribute_key_of(one)[1]), one.has_many, spans.get(one.name)

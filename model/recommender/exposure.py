@@ -254,7 +254,8 @@ class Exposure:
         views = self.rules.trial_views or min(
             max(_TRIAL_CLICKS / outcomes.mean_rate, 1), _MOST_TRIAL_VIEWS
         )
-        return (outcomes.views[:-1] < views) & (outcomes.clicks[:-1] == 0)
+        found: Bool = (outcomes.views[:-1] < views) & (outcomes.clicks[:-1] == 0)
+        return found
 
 
 def arrival_count(row: F32) -> int:

@@ -98,7 +98,7 @@ def _by_score(lists: bytes) -> I64:
     """Return the identities in rows of the @promising table, best first."""
     listed = np.frombuffer(lists).reshape(-1, 2)
     listed = listed[listed[:, 0] > 0]
-    return listed[np.argsort(-listed[:, 1], kind="stable"), 0].astype(np.int64) - 1
+    return np.asarray(listed[np.argsort(-listed[:, 1], kind="stable"), 0] - 1, np.int64)
 
 
 class Promising(FeedSource):

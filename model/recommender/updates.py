@@ -103,7 +103,9 @@ def joined_updates(*several: Mapping[str, StateUpdate]) -> dict[str, StateUpdate
         if (before := found.get(table)) is None:
             found[table] = new
         else:
-            found[table] = StateUpdate(*map(np.concatenate, zip(before, new, strict=True)))
+            found[table] = StateUpdate(
+                np.append(before.fids, new.fids), np.concatenate([before.rows, new.rows])
+            )
     return found
 
 

@@ -7,7 +7,7 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from decimal import Decimal
 from types import MappingProxyType
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple, cast
 
 import numpy as np
 
@@ -86,7 +86,7 @@ def recommend_request(
 ) -> pb.RecommendRequest:
     """Build a Recommend request. Raises BadRequestError for values that cannot be sent."""
     _check_count("k", k)
-    if not isinstance(page, str) or not page.isascii():
+    if not isinstance(cast("object", page), str) or not page.isascii():
         raise BadRequestError(f"page is {page!r:.40}; send the next_page of the previous response")
     for name, given in (("context", context), ("where", where), ("max_per", max_per)):
         if given is not None and not hasattr(given, "items"):

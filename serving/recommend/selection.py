@@ -114,19 +114,17 @@ def select(shortlist: Shortlist, search: Search, caps: Caps, trial_share: float)
         wanted = wanted._replace(explore=Explore(wanted.explore.policy, places))
         own = None if deviations is None else deviations[allowed]
         slate = choose_slate(wanted, scores[allowed], own, are_logits=shortlist.are_logits)
-    best, parts = (
-        allowed[slate.candidates],
-        [slate.scores, slate.propensities, slate.greedy, slate.greedy_scores],
+    best, drawn = np.concatenate([allowed[slate.candidates], trials]), scores[trials]
+    drawn = 0.5 + 0.5 * np.tanh(0.5 * drawn) if shortlist.are_logits else drawn
+    slate = Slate(
+        candidates=np.arange(len(best)),
+        scores=np.concatenate([slate.scores, drawn]),
+        propensities=np.concatenate([slate.propensities, chances]),
+        greedy=np.concatenate([slate.greedy, np.zeros(len(trials), np.bool_)]),
+        greedy_scores=np.concatenate([slate.greedy_scores, drawn]),
+        is_random=slate.is_random,
     )
-    if len(trials):
-        best, own = np.concatenate([best, trials]), scores[trials]
-        own = 0.5 + 0.5 * np.tanh(0.5 * own) if shortlist.are_logits else own
-        parts = [
-            *map(
-                np.concatenate, zip(parts, (own, chances, [False] * len(trials), own), strict=True)
-            )
-        ]
-    return Selected(best, Slate(np.arange(len(best)), *parts, slate.is_random), len(trials))
+    return Selected(best, slate, len(trials))
 
 
 def _trials(

@@ -77,7 +77,7 @@ def write_ignored(
             weight = 2.0 ** (((rest >> WEIGHT_SHIFT) - UNIT_CODE) / CODES_PER_DOUBLING)
             count = max((rest >> COUNT_SHIFT & BYTE) - load(clicks, i), 0)
             ignored = min(count * weight, MOST_IGNORED)
-            days = max(load(now_s, load(users, i)) - load(views, entry), 0.0) / 86_400
+            days = max(float(load(now_s, load(users, i)) - load(views, entry)), 0.0) / 86_400
         store(out, i, np.float32(ignored))
         store(out, n + i, np.float32(ignored / (1 + days)))
         total = min(np.int64(load(views, at + HISTORY_EVENTS)), 1_000)
