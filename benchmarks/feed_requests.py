@@ -110,7 +110,7 @@ def request_us(items: int, users: int) -> Figures:
 def main() -> None:
     options = parse_options(__doc__)
     large, users = (30_000, 5_000) if options.quick else (1_000_000, 100_000)
-    figures = {}
+    figures: Figures = {}
     for name, items in (("small", _SMALL), ("large", large)):
         notify(f"{items:,} items")
         figures |= {f"{name}_{key}": value for key, value in request_us(items, users).items()}

@@ -105,12 +105,14 @@ class Promising(FeedSource):
     """The items with the highest click rates that the user has not been shown."""
 
     name = "promising"
-    _LIMIT = 48
+    # The imaginary views that smooth a listed rate.
+    _LIMIT, _VIEWS = 48, 10
     # The clicks that halve the listed rate of an item that is no longer shown, for example because it expired.
     _FADING_CLICKS = 10_000
 
     def _click_inputs(self) -> Iterator[ClickInput]:
         yield ClickInput("click rate of all items", 1.0)
+        yield ClickInput("click rate without outside events", 0.5)
         yield from (ClickInput(f"click rate {name}", 0.2) for name in _HALF_LIVES)
         yield from (ClickInput(f"expected clicks {name}") for name in _HALF_LIVES)
 
@@ -118,7 +120,7 @@ class Promising(FeedSource):
         outcomes = feedback.outcomes
         at = np.flatnonzero(outcomes.clicks[:-1] > 0)
         # The score must not depend on the mean rate, because a list keeps the scores of earlier times.
-        scores = np.log2(outcomes.clicks[at] / (outcomes.views[at] + 10))
+        scores = np.log2(outcomes.clicks[at] / (outcomes.views[at] + self._VIEWS))
         scores += outcomes.clicks[-1] / self._FADING_CLICKS
         items = identities(feedback.items[at])
         return {
@@ -144,9 +146,15 @@ class Promising(FeedSource):
         assert listed.outcomes is not None  # noqa: S101  # a feed reads them
         rows, mean = listed.outcomes.rows.reshape(-1), listed.outcomes.mean_rate
         out[0] = math.log(mean)
-        write_rates(rows, HALF_LIVES_S, np.array([mean]), listed.places, out[1:].reshape(-1))
+        write_rates(rows, HALF_LIVES_S, np.array([mean]), listed.places, out[2:].reshape(-1))
+        # The fewer outside events an item has, the more its click rate tells.
+        ever, own = (
+            out[1 + len(_HALF_LIVES)],
+            (listed.outcomes.clicks[:-1] + 1) / (listed.counts[:, -1] + 1),
+        )
+        out[1] = ever * np.minimum(own, 1)[listed.places]
         # An item is promising rather than popular if it has twice the clicks that it should, and these are few.
-        is_promising = (out[len(_HALF_LIVES)] > _TWICE) & (out[-1] < 1)
+        is_promising = (ever > _TWICE) & (out[-1] < 1)
         return Support(is_promising * np.float32(4 / (listed.totals[-1] + 10)))
 
 
