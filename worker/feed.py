@@ -7,10 +7,13 @@ from typing import TYPE_CHECKING
 import numpy as np
 
 from trilith.model.features.entries import identities
+from trilith.model.fids import is_anonymous
 from trilith.model.recommender.clicks import CLICKS
-from trilith.model.recommender.exposure import Shown, view_weights
+from trilith.model.recommender.exposure import VIEWS, Shown, view_weights
 from trilith.model.recommender.feed_sources import Feedback, FeedSource
+from trilith.model.recommender.guests import history_moves
 from trilith.model.recommender.impressions import CLICK, INPUTS, POSITION
+from trilith.model.recommender.kernels.merges import HISTORY_USED
 from trilith.model.recommender.ranker import RANKER
 from trilith.model.recommender.requests import Requests
 from trilith.model.recommender.tables import USERS
@@ -68,15 +71,29 @@ class ExposureLearner(ForwardingLearner):
 
 
 def feed_updates(
-    retrieval: Retrieval, seen: CountedExamples, users: U64, items: U64, pull: Pull
+    retrieval: Retrieval,
+    seen: CountedExamples,
+    users: U64,
+    guests: U64 | None,
+    items: U64,
+    pull: Pull,
 ) -> dict[str, StateUpdate]:
-    """Return the updates of a feed's own state for the counted records."""
+    """Return the updates of a feed's own state for the counted records, which belong to `users`."""
     assert retrieval.state.exposure is not None  # noqa: S101  # the caller has a feed
-    shown = shown_in(seen, users, items)
+    shown, moves = shown_in(seen, users, items), {}
+    if guests is not None and len(
+        logins := np.flatnonzero((users != guests) & ~is_anonymous(guests))
+    ):
+        known, first = np.unique(guests[logins], return_index=True)
+        views = pull({VIEWS: known})[VIEWS].view(np.uint32)
+        at = np.flatnonzero(views[:, HISTORY_USED])
+        moves[VIEWS] = history_moves(views[at], known[at], users[logins[first[at]]])
     counted = retrieval.state.exposure.count(shown, pull)
     feedback = Feedback(seen.batch, shown, counted.items, counted.outcomes)
     sources = (one for one in retrieval.sources if isinstance(one, FeedSource))
-    return joined_updates(counted.updates, *(one.feedback_updates(feedback) for one in sources))
+    return joined_updates(
+        moves, counted.updates, *(one.feedback_updates(feedback) for one in sources)
+    )
 
 
 def click_step(

@@ -120,7 +120,7 @@ class RecommenderLearner(SynchronousLearner):
         for one in others:
             updates = one.before(updates)
         if seen is not None:
-            updates |= feed_updates(self._retrieval, seen, users, items, self._client.pull)
+            updates |= feed_updates(self._retrieval, seen, users, guests, items, self._client.pull)
         fids, counts = np.unique(np.append(users[~is_anonymous(users)], items), return_counts=True)
         counted = RowGradients(fids, -counts[:, None].astype(np.float32), counts.astype(np.uint32))
         step = replace(step, rows={self._table: counted})

@@ -23,6 +23,7 @@ _BATCHED = "|".join(name for name, kind in MODELS.items() if not kind.by_example
 # What a job file shows: other terms, or a key with a test of its value.
 TRAITS: dict[str, str | tuple[str, Callable[[Any], object]]] = {
     "recommender": "model.kind: recommender",
+    "feed": "label and recommender",
     "single-label model": ("model", lambda one: not MODELS[one["kind"]].has_heads),
     "batch-only model": f"model.kind: {_BATCHED}",
     "regression": f"label.loss: {_NUMERIC}",
@@ -97,9 +98,7 @@ REJECTED = {
         "labels": "a recommender takes at most one label; use label instead",
         "negatives, explode, calibration": "a recommender trains on positive events, and on one record for each "
         "impression",
-        "regression, fake negatives": "a recommender's label is 0 or 1, with the logistic loss",
         "join.policy: fake_negatives|two_windows": "a recommender counts clicks at once, and trains on final labels",
-        "label delay": "a recommender cannot replay delayed labels, because its choices would differ from the log's",
         "serve.recommend.selection.user|repeats": "a recommender has this setting in its model section; set it there",
         "statistics": "a recommender keeps its own counts and histories",
         "base, dense.optimizer, serve.uncertainty, tables.*.optimizer, tables.*.initializer, train.initial_bias, "
@@ -122,6 +121,11 @@ REJECTED = {
         "join, serve.impressions, serve.random_share, serve.recommend.selection": "a recommender without a label "
         "does not know what it has shown; add label: {column: click}, or leave this key out",
         "argument y": "this recommender trains on positive events and has no label; omit y, or pass label to Model",
+    },
+    "feed": {
+        "regression, fake negatives": "a recommender's label is 0 or 1, with the logistic loss",
+        "label delay": "a recommender cannot replay delayed labels, because its choices would differ from the log's",
+        "features.*.admission": "a feed would never show an item that is not admitted, and so never admit it",
     },
     "serve.recommend.selection": {
         "negatives.draw": "selection rules count real impressions, not drawn negatives; use the model kind "

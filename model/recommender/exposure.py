@@ -25,6 +25,7 @@ from trilith.model.recommender.tables import (
     AddDecayed,
     AddToHistory,
     KeepBest,
+    MoveHistories,
     doubles,
     entries_of,
     history_entries,
@@ -143,7 +144,7 @@ def view_weights(positions: F32 | I64) -> F32:
 class Exposure:
     """The state behind a job's selection rules.
 
-    user_slots: The slots of the features that identify users, if any. keeps_clicks: Whether to have @clicked.
+    user_slots: The slots of the features that identify users and guests, if any. keeps_clicks: Whether to have @clicked.
     """
 
     rules: SelectionRules
@@ -165,10 +166,11 @@ class Exposure:
         items = {self.item_slot: ttl_s[self.item_slot]}
         users = {slot: ttl_s[slot] or _VIEWS_TTL_S for slot in self.user_slots}
         width = HISTORY_HEAD + ENTRY * _VIEWED_ITEMS
+        rule = MoveHistories() if len(users) > 1 else AddToHistory()
         return [
             state_table(OUTCOMES, 4 * _PART, AddOutcomes(), items),
             state_table(ARRIVALS, 8 * PAGE_ITEMS, KeepBest(), items),
-            *([state_table(VIEWS, width, AddToHistory(), users)] if users else []),
+            *([state_table(VIEWS, width, rule, users)] if users else []),
             *([state_table(CLICKED, 1, Overwrite(), users)] if users and self.keeps_clicks else []),
         ]
 

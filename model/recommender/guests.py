@@ -104,7 +104,10 @@ def logins_of(
     sources, targets = known[moves][has_any], owners[own[first]][moves][has_any]
     histories = histories[has_any]
     written = np.hstack([np.tile(tags, (len(histories), 1)), histories]).view(np.float32)
-    updates = {USERS: _moves(histories, sources, targets), LOGINS: StateUpdate(sources, written)}
+    updates = {
+        USERS: history_moves(histories, sources, targets),
+        LOGINS: StateUpdate(sources, written),
+    }
     if not state.repeats:
         at, seen = guest_items(state, sources, histories.view(np.float32), pull)
         keys = state.seen_keys(targets[at], seen)
@@ -142,7 +145,7 @@ def _entries(histories: np.ndarray) -> tuple[I64, np.ndarray]:
     return np.nonzero(is_used)[0], entries[is_used]
 
 
-def _moves(histories: np.ndarray, guests: U64, users: U64) -> StateUpdate:
+def history_moves(histories: np.ndarray, guests: U64, users: U64) -> StateUpdate:
     """Return the entries for MoveHistories that move the guests' histories (uint32) to the users."""
     at, entries = _entries(histories)
     removals = entries.copy()

@@ -61,6 +61,7 @@ negatives.draw: {columns: [item]}
 serve.impressions: {item: item}
 serve.random_share: 0.1
 serve.recommend: {item: item}
+serve.recommend.selection: {}
 serve.uncertainty: true
 slates: {column: user}
 source.follow: true
@@ -91,6 +92,9 @@ weight: {column: z}
 # The changes to the plain job that make any other term true.
 EXAMPLES = yaml.safe_load("""
 recommender: {model: {kind: recommender, user: user, item: item}, label: null}
+feed: {model: {kind: recommender, user: user, item: item}}
+features.*.admission: {features: {item: {admission: {after: 2}}}}
+serve.recommend.selection.user|repeats: {serve: {recommend: {item: item, selection: {repeats: true}}}}
 labels: &two {labels: [{column: label}, {column: z}], label: null, model: {kind: deepfm}}
 different delays: {labels: [{column: label, delay: 1h}, {column: z}]}
 two known_at: {<<: *two, labels: [{column: label, known_at: a}, {column: z, known_at: b}]}

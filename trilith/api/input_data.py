@@ -172,13 +172,14 @@ class TableData:
             users = {label.user, label.guest or label.user}
             if label.click is not None:
                 # Impressions must not count as positive events because their label has another name.
-                self._check(
-                    one
-                    for one in label.click.columns
-                    if did_you_mean(one, unknown - {*examples.optional_columns})
-                )
+                unread, click = unknown - {*examples.optional_columns}, label.click.column
+                self._check([click] if did_you_mean(click, unread) else [])
+                if unread and not self._has(click) and any(map(self._has, users)):
+                    warn(
+                        f"the data has no column {click}, so its rows are positive events; if {min(unread)} is the label, rename it"
+                    )
                 may |= {*examples.features.columns} - users - {label.column}
-                may |= {*label.columns} if not unknown - {*examples.optional_columns} else set()
+                may |= {*label.columns} if not unread else set()
             if any(map(self._has, users)):
                 may |= users
             elif any(map(self._has, may)):

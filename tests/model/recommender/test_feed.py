@@ -126,6 +126,8 @@ def test_an_invalid_impression_is_rejected(record, reason):
 def test_a_misspelled_label_does_not_turn_impressions_into_events():
     with pytest.raises(trilith.TrilithError, match=r"no column click.*clicked"):
         feed().partial_fit({"user": [1, 2], "item": [1, 2], "clicked": [0, 0]})
+    with pytest.warns(trilith.DataWarning, match="positive events; if label is the label"):
+        feed().partial_fit({"user": [1, 2], "item": [1, 2], "label": [0, 0]})
 
 
 @pytest.mark.parametrize(
@@ -142,6 +144,21 @@ def test_settings_that_a_recommender_cannot_use_are_rejected(keys, message):
         trilith.Model("recommender", **keys).fit(
             {"user": [1], "item": [1], "age": [1], "device": [1]}
         )
+
+
+def test_the_views_of_a_guest_move_to_the_user_at_login():
+    model = trilith.Model("recommender", label="click", guest="cookie").fit({"item": range(5)})
+    model.partial_fit(
+        [{"cookie": "c", "item": item, "position": 0, "click": 0} for item in (0, 1, 2)] * 2
+    )
+
+    def chances(*user, **request):
+        found = model.recommend(*user, explore=trilith.Explore(trilith.EpsilonGreedy(0)), **request)
+        return dict(zip(found.items, found.slate.scores, strict=True))
+
+    assert chances(guest="c")["0"] < chances("ada")["0"] / 20
+    model.partial_fit([{"cookie": "c", "user": "ada", "item": 4}])
+    assert chances("ada")["0"] < chances(guest="c")["0"] / 20
 
 
 def test_a_saved_feed_gives_the_same_slates(tmp_path):
