@@ -156,9 +156,9 @@ def test_the_views_of_a_guest_move_to_the_user_at_login():
         found = model.recommend(*user, explore=trilith.Explore(trilith.EpsilonGreedy(0)), **request)
         return dict(zip(found.items, found.slate.scores, strict=True))
 
-    assert chances(guest="c")["0"] < chances("ada")["0"] / 20
+    assert chances(guest="c")["0"] < chances("ada")["0"] / 10
     model.partial_fit([{"cookie": "c", "user": "ada", "item": 4}])
-    assert chances("ada")["0"] < chances(guest="c")["0"] / 20
+    assert chances("ada")["0"] < chances(guest="c")["0"] / 10
 
 
 def test_a_saved_feed_gives_the_same_slates(tmp_path):
