@@ -193,5 +193,5 @@ def test_invalid_requests_for_slates_are_rejected():
     }.items():
         with pytest.raises((BadRequestError, RecordsError), match=message):
             call()
-    with pytest.raises(trilith.JobFileError, match="no random slates"):
+    with pytest.raises(trilith.JobFileError, match="add label"):
         trilith.Model("recommender", serve={"random_share": 0.1}).fit(log())

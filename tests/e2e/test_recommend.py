@@ -193,7 +193,7 @@ def test_filters_histories_and_exclusions_leave_the_best_of_the_rest(shop, where
     ("requested", "says"),
     [
         ({"k": 10_001}, "k is 10001, but this server's limit is 10000"),
-        ({"exclude": range(10_001)}, "excludes 10001 items"),
+        ({"exclude": range(10_001)}, "length of exclude is 10001"),
         ({"context": {"usr": 1}}, "is not an input of this model"),
         ({"context": {"brand": "b1"}}, "describes the item to recommend"),
         ({"where": {"look": 1}}, r"cannot be used in a filter; .* \(brand, price\)"),

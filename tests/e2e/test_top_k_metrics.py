@@ -137,4 +137,4 @@ def test_commands_that_need_a_label_reject_a_recommender(tmp_path, command):
     job = str(job_of(tmp_path, RECOMMENDER))
     result = CliRunner().invoke(app, [job if one == "JOB" else one for one in command.split()])
     assert result.exit_code == 2
-    assert "a recommender predicts no label" in result.output
+    assert "a recommender scores no given rows" in result.output

@@ -136,7 +136,7 @@ def test_a_stopped_backtest_keeps_the_periods_that_all_methods_finished(tmp_path
         (
             {"label": None, "model": {"kind": "recommender", "user": "item", "item": "item"}},
             [],
-            "a recommender predicts no label",
+            "a recommender scores no given rows",
         ),
         ({}, ["--every", "7d"], "a shorter --every"),
         ({}, ["--every", "daily"], "is not a duration"),
