@@ -221,7 +221,7 @@ def test_wrong_calls_are_told_what_to_change():
     for call, error, message in (
         (lambda: model.predict(rows), trilith.SpecError, "call recommend or similar"),
         (lambda: model.predict_one(rows[0]), trilith.SpecError, "call recommend or similar"),
-        (lambda: model.learn_one(rows[0], 1), trilith.SpecError, "takes no labels"),
+        (lambda: model.learn_one(rows[0], 1), trilith.SpecError, "has no label"),
         (
             lambda: trilith.Model(**plain).fit(log()[:50]).similar(1),
             trilith.SpecError,
