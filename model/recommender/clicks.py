@@ -31,7 +31,7 @@ _STUMPS = 32
 # The inputs that precede those of the sources. The last two are logarithms of a share among the candidates.
 _OWN = (
     ClickInput("position", 1.0),
-    ClickInput("next event", 0.0),
+    ClickInput("next event", 0.3),
     ClickInput("related or popular", 0.5),
 )
 # The weights of the unscaled inputs in "related or popular".
@@ -42,7 +42,7 @@ _SUMMED = {
 }
 # The standard deviation of an item's log odds has two parts. One is _DEVIATION over the root of its smoothed events.
 # The other falls with its views: if clicks are rare, an item that was hardly shown may have any rate up to _HIGH_RATE.
-_DEVIATION, _UNSEEN_DEVIATION, _HIGH_RATE, _FIRST_VIEWS = 0.5, 0.62, 0.25, 5
+_DEVIATION, _UNSEEN_DEVIATION, _HIGH_RATE, _FIRST_VIEWS = 0.5, 0.5, 0.25, 5
 
 
 class ClickModel:
