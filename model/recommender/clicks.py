@@ -16,7 +16,7 @@ from trilith.model.model import DenseShape
 from trilith.model.packed import packed_name
 from trilith.model.recommender.candidates import ClickInput
 from trilith.model.recommender.exposure import view_weights
-from trilith.model.recommender.kernels.feed import POSITION, SMOOTHING, write_inputs
+from trilith.model.recommender.kernels.feed import NEXT_EVENT, POSITION, SMOOTHING, write_inputs
 from trilith.ps.optimizers.kernels import stacking as terms
 from trilith.ps.optimizers.stacking import StackedRegression, examples_of
 
@@ -42,7 +42,7 @@ _SUMMED = {
 }
 # The standard deviation of an item's log odds has two parts. One is _DEVIATION over the root of its smoothed events.
 # The other falls with its views: if clicks are rare, an item that was hardly shown may have any rate up to _HIGH_RATE.
-_DEVIATION, _UNSEEN_DEVIATION, _HIGH_RATE, _FIRST_VIEWS = 0.5, 0.5, 0.25, 5
+_DEVIATION, _UNSEEN_DEVIATION, _HIGH_RATE, _FIRST_VIEWS = 0.5, 0.56, 0.25, 5
 
 
 class ClickModel:
@@ -77,6 +77,11 @@ class ClickModel:
         """
         found = np.empty((len(related), len(self.names)), np.float32)
         write_inputs(x[1:].reshape(-1), related, next_event, listed.offsets, found.reshape(-1))
+        assert listed.outcomes is not None  # noqa: S101  # a feed reads them
+        # A ranker that has trained on the feed's own clicks has learned what the feed shows.
+        found[:, NEXT_EVENT] *= max(
+            1 - (listed.outcomes.clicks[-1] + 1) / (listed.totals[-1] + 1), 0
+        )
         return found
 
     @staticmethod
