@@ -80,7 +80,7 @@ def write_ignored(
             days = max(float(load(now_s, load(users, i)) - load(views, entry)), 0.0) / 86_400
         store(out, i, np.float32(ignored))
         store(out, n + i, np.float32(ignored / (1 + days)))
-        total = min(np.int64(load(views, at + HISTORY_EVENTS)), 1_000)
+        total = min(float(load(views, at + HISTORY_EVENTS)), 1_000.0)
         store(out, 2 * n + i, np.float32(math.log1p(total / 10)))
 
 
