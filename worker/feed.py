@@ -79,7 +79,7 @@ def feed_updates(
     pull: Pull,
 ) -> dict[str, StateUpdate]:
     """Return the updates of a feed's own state for the counted records, which belong to `users`."""
-    assert retrieval.state.exposure is not None  # noqa: S101  # the caller has a feed
+    assert retrieval.exposure is not None  # noqa: S101  # the caller has a feed
     shown, moves = shown_in(seen, users, items), {}
     if guests is not None and len(
         logins := np.flatnonzero((users != guests) & ~is_anonymous(guests))
@@ -88,7 +88,7 @@ def feed_updates(
         views = pull({VIEWS: known})[VIEWS].view(np.uint32)
         at = np.flatnonzero(views[:, HISTORY_USED])
         moves[VIEWS] = history_moves(views[at], known[at], users[logins[first[at]]])
-    counted = retrieval.state.exposure.count(shown, pull)
+    counted = retrieval.exposure.count(shown, pull)
     feedback = Feedback(seen.batch, shown, counted.items, counted.outcomes)
     sources = (one for one in retrieval.sources if isinstance(one, FeedSource))
     return joined_updates(

@@ -120,7 +120,7 @@ def with_recommender_tables(
     ttl_s = {one.slot: one.ttl_s for table in embeddings for one in table.slots}
     own, exposure = [], Exposure.of(features)
     if isinstance(model, Recommending):
-        own, exposure = model.retrieval.state.tables(ttl_s), model.retrieval.state.exposure
+        own, exposure = model.retrieval.state.tables(ttl_s), model.retrieval.exposure
     own += [] if exposure is None else exposure.tables(ttl_s)
     return tuple(replace(shard, tables=(*shard.tables, *own)) for shard in shards)
 

@@ -108,7 +108,6 @@ class RecommenderModel(ModelOptions):
     def state(self, layout: FeatureLayout) -> RecommenderState:
         """Return the description of the model's state tables."""
         from trilith.model.features.attributes import attribute_key_of
-        from trilith.model.recommender.exposure import Exposure
         from trilith.model.recommender.tables import ItemAttribute, RecommenderState
 
         slots = {field.name: field.slot for field in layout.fields}
@@ -125,11 +124,10 @@ class RecommenderModel(ModelOptions):
         state = RecommenderState(*ids, self.repeats, *sizes, guest, tuple(attributes), hides)
         if layout.selection is None:
             return state
-        users = ids[:1] if guest is None else (ids[0], guest)
         described = {self.user, self.item, self.guest, *(one.name for one in attributes)}
         return replace(
             state,
-            exposure=Exposure(layout.selection, ids[1], users, keeps_clicks=False),
+            selection=layout.selection,
             contexts=tuple(name for name in slots if name not in described),
             numbers=tuple(numbers),
         )

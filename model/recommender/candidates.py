@@ -10,6 +10,7 @@ import numpy as np
 
 from trilith.model.fids import IDENTITY_BITS
 from trilith.model.recommender.kernels.candidates import add_candidates
+from trilith.model.recommender.requests import matches
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -94,16 +95,6 @@ class Listed:
         return matches(
             self.requests << IDENTITY_BITS | self.items, requests << IDENTITY_BITS | items
         )
-
-
-def matches(keys: I64, wanted: I64) -> tuple[I64, I64]:
-    """Return the indices of the wanted numbers that are among the keys, and the indices of those keys."""
-    if not len(keys):
-        return keys, keys
-    order = np.argsort(keys)
-    at = order.take(np.searchsorted(keys[order], wanted), mode="clip")
-    found = np.flatnonzero(keys[at] == wanted)
-    return found, at[found]
 
 
 class Input(NamedTuple):

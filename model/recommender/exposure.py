@@ -17,9 +17,8 @@ from xxhash import xxh3_64_intdigest
 
 from trilith.model.features.entries import identities
 from trilith.model.fids import IDENTITY_BITS, is_anonymous
-from trilith.model.recommender.candidates import matches
 from trilith.model.recommender.kernels.merges import COUNTS, ENTRY, FIRST, HISTORY_HEAD
-from trilith.model.recommender.requests import Requests
+from trilith.model.recommender.requests import Requests, matches
 from trilith.model.recommender.tables import (
     HALF_LIVES_S,
     AddDecayed,
@@ -41,6 +40,7 @@ if TYPE_CHECKING:
     from trilith.base.arrays import F32, F64, I64, U64, Bool
     from trilith.model.features import FeatureSpec
     from trilith.model.features.enricher import Pull
+    from trilith.model.recommender.tables import RecommenderState
     from trilith.model.selection import SelectionRules
     from trilith.ps.table.spec import TableSpec
 
@@ -160,6 +160,16 @@ class Exposure:
         slots = {one.name: one.slot for one in spec.with_fids}
         users = () if rules.user is None else (slots[rules.user],)
         return cls(rules, slots[str(spec.recommended)], users, keeps_clicks=True)
+
+    @classmethod
+    def of_feed(cls, state: RecommenderState) -> Exposure | None:
+        """Return the exposure of a recommender, or None if it has no label."""
+        if state.selection is None:
+            return None
+        users = (
+            (state.user_slot,) if state.guest_slot is None else (state.user_slot, state.guest_slot)
+        )
+        return cls(state.selection, state.item_slot, users, keeps_clicks=False)
 
     def tables(self, ttl_s: Mapping[int, int | None]) -> list[TableSpec]:
         """Return the state tables, given the TTL of each slot."""

@@ -18,6 +18,7 @@ from trilith.model.recommender.candidates import CandidateSource, ClickInput, Su
 from trilith.model.recommender.exposure import (
     ARRIVALS_READ,
     OUTCOMES,
+    Exposure,
     Outcomes,
 )
 from trilith.model.recommender.kernels.feed import (
@@ -38,7 +39,7 @@ if TYPE_CHECKING:
     from trilith.model.batch import Batch
     from trilith.model.features.enricher import Pull
     from trilith.model.recommender.candidates import Listed, Pool
-    from trilith.model.recommender.exposure import Exposure, Shown
+    from trilith.model.recommender.exposure import Shown
     from trilith.model.recommender.requests import FeedRequests, Requests
     from trilith.model.recommender.tables import RecommenderState
 
@@ -66,8 +67,8 @@ class FeedSource(CandidateSource):
 
     def __init__(self, state: RecommenderState) -> None:
         super().__init__(state)
-        if state.exposure is not None:
-            self.exposure: Exposure = state.exposure
+        if (exposure := Exposure.of_feed(state)) is not None:
+            self.exposure: Exposure = exposure
             self.click_inputs = tuple(self._click_inputs())
 
     def _click_inputs(self) -> Iterator[ClickInput]:

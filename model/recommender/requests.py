@@ -86,3 +86,13 @@ class Requests:
         is_present = self.times_s >= np.floor(self.now_s)[:, None]
         is_present[:, 0] = True
         return np.where(is_present, self.items, -1)
+
+
+def matches(keys: I64, wanted: I64) -> tuple[I64, I64]:
+    """Return the indices of the wanted numbers that are among the keys, and the indices of those keys."""
+    if not len(keys):
+        return keys, keys
+    order = np.argsort(keys)
+    at = order.take(np.searchsorted(keys[order], wanted), mode="clip")
+    found = np.flatnonzero(keys[at] == wanted)
+    return found, at[found]

@@ -11,7 +11,7 @@ from trilith.model.fids import IDENTITY_MASK
 from trilith.model.lookup import LookupBuilder
 from trilith.model.recommender.candidates import Listed, Pool
 from trilith.model.recommender.clicks import ClickModel
-from trilith.model.recommender.exposure import OUTCOMES, VIEWS, Outcomes, arrival_count
+from trilith.model.recommender.exposure import OUTCOMES, VIEWS, Exposure, Outcomes, arrival_count
 from trilith.model.recommender.kernels.merges import FIRST
 from trilith.model.recommender.ranker import Ranker
 from trilith.model.recommender.requests import FeedRequests
@@ -63,7 +63,8 @@ class Retrieval:
         ]
         inputs = [one for source in self.sources for one in source.inputs]
         self.ranker = Ranker(inputs)
-        self.clicks = None if state.exposure is None else ClickModel(self.sources)
+        self.exposure = Exposure.of_feed(state)
+        self.clicks = None if self.exposure is None else ClickModel(self.sources)
         # The rows of the ranker's inputs come first.
         self._ranked = 1 + len(inputs)
         ranked = np.cumsum([1, *(len(one.inputs) for one in self.sources)]).tolist()
@@ -94,7 +95,7 @@ class Retrieval:
 
         seeds: By default, they follow from the users and times. guests: More IDs of the only request's user.
         """
-        if (exposure := self.state.exposure) is None:
+        if (exposure := self.exposure) is None:
             return requests
         users = requests.users if guests is None else np.concatenate([requests.users, guests])
         rows = pull(
@@ -159,7 +160,7 @@ class Retrieval:
         )
         fids, places = self._lookups.unique(self.state.item_fids(items))
         wanted = {ITEMS: np.append(fids, self._all)}
-        if (exposure := self.state.exposure) is not None:
+        if (exposure := self.exposure) is not None:
             wanted[OUTCOMES] = np.append(fids, exposure.totals[0])
         doubtful = cells[:0]
         if not (include_had or self.state.repeats) and (has_more := requests.forgotten > 0).any():

@@ -39,7 +39,7 @@ if TYPE_CHECKING:
 
     from trilith.base.arrays import F32, F64, I64, U64
     from trilith.model.batch import Batch
-    from trilith.model.recommender.exposure import Exposure
+    from trilith.model.selection import SelectionRules
     from trilith.ps.table.spec import TableSpec
 
 USERS, SEEN, NEIGHBORS, ITEMS, BEST = "@users", "@seen", "@neighbors", "@items", "@best"
@@ -157,7 +157,7 @@ class RecommenderState:
 
     neighbors, history: The entries of a list of neighbors, and of a user's history.
     hides: Whether some type of event hides its item from its user.
-    exposure, contexts, numbers: Only a feed has them: its log of views, and the names of its context features and
+    selection, contexts, numbers: Only a feed has them: its selection rules, and the names of its context features and
         its numeric attributes, which only the click model reads.
     """
 
@@ -169,7 +169,7 @@ class RecommenderState:
     guest_slot: int | None = None
     attributes: tuple[ItemAttribute, ...] = ()
     hides: bool = False
-    exposure: Exposure | None = None
+    selection: SelectionRules | None = None
     contexts: tuple[str, ...] = ()
     numbers: tuple[ItemAttribute, ...] = ()
 
@@ -199,7 +199,7 @@ class RecommenderState:
             state_table(NEIGHBORS, merges.LIST_HEAD + 3 * self.neighbors, AddNeighbors(), items),
             state_table(ITEMS, 2 * (merges.COUNTS + len(HALF_LIVES_S)), AddDecayed(), items),
             state_table(BEST, 4 * BEST_ITEMS, KeepBest(), items),
-            *([promising] if self.exposure else []),
+            *([promising] if self.selection else []),
         ]
 
     def contexts_in(self, batch: Batch) -> U64:

@@ -232,7 +232,7 @@ class _Listed(Shortlist):
         self.fids = retrieval.state.item_fids(listed.items)
         self.scores = retrieval.ranker.scores(dense[RANKER], found.x)
         self._inputs: F32 | None = None
-        clicks, exposure = retrieval.clicks, retrieval.state.exposure
+        clicks, exposure = retrieval.clicks, retrieval.exposure
         if clicks is None or exposure is None or listed.outcomes is None or served.is_similar:
             order = self._by_similarity() if served.is_similar else np.argsort(-self.scores)
             self.allowed = order[passing[order]]
