@@ -8,10 +8,14 @@ from typing import TYPE_CHECKING, NamedTuple, Self
 import numpy as np
 
 from trilith.model.recommender.kernels import merges
+from trilith.model.recommender.kernels.inputs import decode_histories
 from trilith.model.recommender.tables import weights_of
+from trilith.ps.merge_rules import words_of
 
 if TYPE_CHECKING:
     from trilith.base.arrays import F32, F64, I64, U64
+
+_WEIGHTS = weights_of(np.arange(merges.BYTE + 1))
 
 
 class FeedRequests(NamedTuple):
@@ -28,14 +32,15 @@ class FeedRequests(NamedTuple):
     arrivals: int
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class Requests:
     """The users of r requests, with their latest h distinct items, newest first.
 
     users: Their feature IDs, uint64[r]. now_s: The time of each request, float64[r].
     items: Identities, int64[r, h], padded with -1. times_s, counts and weights have the same shape.
     events: The number of all events of each user, which may have more items than the history holds.
-    feed: Set in a feed.
+    forgotten: The number of those events whose items have left the history.
+    feed: Set in a feed. version: The model version that the requests read, if they are served.
     """
 
     users: U64
@@ -45,36 +50,28 @@ class Requests:
     counts: I64
     weights: F32
     events: I64
+    forgotten: I64
     feed: FeedRequests | None = None
+    version: object = None
 
     @classmethod
-    def of(cls, users: U64, now_s: F64, histories: F32) -> Self:
+    def of(cls, users: U64, now_s: F64, histories: F32, version: object = None) -> Self:
         """Decode the users' rows of the @users table."""
-        words = histories.view(np.uint32)
-        used = words[:, merges.HISTORY_USED]
+        words = words_of(histories)
+        r, width = histories.shape
         # Two columns remain even for short histories, for the pauses between the latest events.
-        most = min(max(int(used.max(initial=0)), 2), (words.shape[1] - 2) // merges.ENTRY)
-        entries = words[:, merges.HISTORY_HEAD :][:, : merges.ENTRY * most].astype(np.int64)
-        times_s, low, rest = (entries[:, at :: merges.ENTRY] for at in range(merges.ENTRY))
-        is_used = np.arange(most) < used[:, None]
+        most = max([2, *words[merges.HISTORY_USED :: width].tolist()])
+        most = min(most, (width - merges.HISTORY_HEAD) // merges.ENTRY)
+        entries, events = np.empty((3, r, most), np.int64), np.empty((2, r), np.int64)
+        weights = np.empty((r, most), np.float32)
+        decode_histories(words, width, _WEIGHTS, entries.ravel(), weights.ravel(), events.ravel())
+        items, times_s, counts = entries
         return cls(
-            users,
-            now_s,
-            np.where(is_used, (rest & merges.HIGH_BITS) << 32 | low, -1),
-            times_s,
-            rest >> merges.COUNT_SHIFT & merges.BYTE,
-            weights_of(rest >> merges.WEIGHT_SHIFT),
-            words[:, merges.HISTORY_EVENTS].astype(np.int64),
+            users, now_s, items, times_s, counts, weights, events[0], events[1], None, version
         )
 
     def __len__(self) -> int:
         return len(self.users)
-
-    @property
-    def forgotten(self) -> I64:
-        """The number of each user's events whose items have left the history."""
-        found: I64 = self.events - self.counts.sum(axis=1)
-        return found
 
     def had(self, *, repeats: bool) -> I64:
         """Return the history's items that are not recommended, with -1 for the others.

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
 from typing import TYPE_CHECKING, NamedTuple
 
 import numpy as np
@@ -91,7 +90,7 @@ class Retrieval:
         seeds: U64 | None = None,
         guests: U64 | None = None,
     ) -> Requests:
-        """Return the requests with what the sources of a feed need, if this is one.
+        """Add what the sources of a feed need to the requests, if this is one, and return them.
 
         seeds: By default, they follow from the users and times. guests: More IDs of the only request's user.
         """
@@ -104,8 +103,9 @@ class Retrieval:
         views = rows[VIEWS] if guests is None else joined_histories(rows[VIEWS])
         if seeds is None:
             seeds = pair_identities(users, requests.now_s.astype(np.int64))
-        feed = FeedRequests(views, contexts, seeds, rows[PROMISING], arrival_count(rows[OUTCOMES]))
-        return replace(requests, feed=feed)
+        arrivals = arrival_count(rows[OUTCOMES])
+        requests.feed = FeedRequests(views, contexts, seeds, rows[PROMISING], arrivals)
+        return requests
 
     def retrieve(
         self,
@@ -126,7 +126,8 @@ class Retrieval:
         had = none if include_had else requests.had(repeats=self.state.repeats)
         extra = none if extra is None else extra
         most = extra.shape[1] + sum(source.most(requests, k) for source in self.sources)
-        pool = Pool(len(requests), most, np.hstack([had, none if excluded is None else excluded]))
+        excluded = had if excluded is None else np.concatenate([had, excluded], axis=1)
+        pool = Pool(len(requests), most, excluded)
         if extra.size:
             pool.add(extra, extra.shape[1])
         proposed = [source.propose(requests, k, pool, pull) for source in self.sources]
@@ -153,15 +154,12 @@ class Retrieval:
     def _listed(self, requests: Requests, pool: Pool, pull: Pull, *, include_had: bool) -> Listed:
         """Flatten the pool, without the items that are expired, hidden, or seen before the users' histories."""
         most = pool.items.shape[1]
-        cells = np.flatnonzero(np.arange(most) < pool.counts[:, None])
-        items, owners = (
-            pool.items.reshape(-1)[cells],
-            np.repeat(np.arange(len(requests)), pool.counts),
-        )
+        [cells] = (np.arange(most) < pool.counts[:, None]).ravel().nonzero()
+        items, owners = pool.items.take(cells), cells // most
         fids, places = self._lookups.unique(self.state.item_fids(items))
-        wanted = {ITEMS: np.append(fids, self._all)}
+        wanted = {ITEMS: np.concatenate([fids, self._all])}
         if (exposure := self.exposure) is not None:
-            wanted[OUTCOMES] = np.append(fids, exposure.totals[0])
+            wanted[OUTCOMES] = np.concatenate([fids, exposure.totals[:1]])
         doubtful = cells[:0]
         if not (include_had or self.state.repeats) and (has_more := requests.forgotten > 0).any():
             doubtful = np.flatnonzero(has_more[owners])
@@ -175,7 +173,7 @@ class Retrieval:
             is_kept &= ~self.are_hidden(requests.users[owners], items, pull)
         if not is_kept.all():
             items, owners, cells, places = (one[is_kept] for one in (items, owners, cells, places))
-        offsets = np.searchsorted(owners, np.arange(len(requests) + 1))
+        offsets = owners.searchsorted(np.arange(len(requests) + 1))
         distinct = (fids & np.uint64(IDENTITY_MASK)).astype(np.int64)
         outcomes = None if exposure is None else Outcomes.of(pulled[OUTCOMES])
         return Listed(

@@ -16,6 +16,7 @@ from trilith.model.recommender.kernels.candidates import (
     VOTES,
     add_neighbor_candidates,
 )
+from trilith.model.recommender.kernels.inputs import write_popularity, write_shares
 from trilith.model.recommender.kernels.merges import COUNTS, FIRST, LATEST, LIST_TOTAL, LIST_UNIT
 from trilith.model.recommender.tables import (
     BEST,
@@ -47,14 +48,13 @@ _LONG_S = 1e8
 
 
 def shares_of(counts: F64, totals: F64) -> F64:
-    """Return each item's share of all events, for each half-life. Few events give small shares."""
-    age_s = np.maximum(totals[LATEST] - counts[:, LATEST, None], 0)
-    decayed = counts[:, COUNTS:] * np.exp2(-age_s / HALF_LIVES_S)
-    shares: F64 = (decayed + 0.02) / (totals[COUNTS:] + 10)
+    """Return each item's share of all events, as float64[half-lives, n]."""
+    shares = np.empty((len(HALF_LIVES_S), len(counts)))
+    write_shares(counts.ravel(), totals, HALF_LIVES_S, shares.ravel())
     return shares
 
 
-# All requests between two model versions read the same popular items, so these two functions take bytes and are cached.
+# Successive requests mostly read the same popular items, so these two functions take bytes and are cached.
 @lru_cache(maxsize=4)
 def _listed_items(lists: bytes) -> I64:
     """Return the distinct identities in rows of the @best table."""
@@ -65,8 +65,8 @@ def _listed_items(lists: bytes) -> I64:
 @lru_cache(maxsize=4)
 def _by_share(counts: bytes) -> I64:
     """Order rows of the @items table by their summed shares. The last row has the totals."""
-    rows = np.frombuffer(counts).reshape(-1, COUNTS + len(HALF_LIVES_S))
-    shares = np.where(rows[:-1, FIRST] > 0, shares_of(rows[:-1], rows[-1]).sum(axis=1), 0)
+    rows = np.frombuffer(counts).copy().reshape(-1, COUNTS + len(HALF_LIVES_S))
+    shares = np.where(rows[:-1, FIRST] > 0, shares_of(rows[:-1], rows[-1]).sum(axis=0), 0)
     return np.argsort(-shares, kind="stable")
 
 
@@ -85,6 +85,9 @@ class Popular(CandidateSource):
         super().__init__(state)
         self._keys: U64 = np.concatenate([state.named_key(f"popular {n}") for n in _HALF_LIVES])
         self._all = state.named_key("all")
+        # The ranked items, and the model version that they were read from.
+        self._best: I64 = np.empty(0, np.int64)
+        self._version: object = None
 
     def updates(self, events: Events, pull: Pull) -> Mapping[str, StateUpdate]:
         # The logarithm of a decayed count plus its time in half-lives keeps its order until the next event.
@@ -97,24 +100,24 @@ class Popular(CandidateSource):
         return {BEST: StateUpdate(self._keys[lists], entries)}
 
     def most(self, requests: Requests, k: int) -> int:
-        spare = 0 if self.state.repeats else min(int(requests.forgotten.max()), 2 * self._LIMIT)
+        spare = 0 if self.state.repeats else min(max(requests.forgotten.tolist()), 2 * self._LIMIT)
         return min(max(self._LIMIT, 2 * k) + spare, len(self._keys) * BEST_ITEMS)
 
     def propose(self, requests: Requests, k: int, pool: Pool, pull: Pull) -> None:
-        items = _listed_items(pull({BEST: self._keys})[BEST].tobytes())
-        rows = pull({ITEMS: np.append(self.state.item_fids(items), self._all)})[ITEMS]
-        best = items[_by_share(rows.tobytes())]
-        pool.add(np.broadcast_to(best, (len(requests), len(best))), self.most(requests, k))
+        if requests.version is None or requests.version is not self._version:
+            items = _listed_items(pull({BEST: self._keys})[BEST].tobytes())
+            rows = pull({ITEMS: np.append(self.state.item_fids(items), self._all)})[ITEMS]
+            self._best, self._version = items[_by_share(rows.tobytes())], requests.version
+        pool.add(self._best[None].repeat(len(requests), axis=0), self.most(requests, k))
 
     def describe(self, requests: Requests, listed: Listed, proposed: None, out: F32) -> Support:
         del proposed
-        counts, now_s = listed.counts, requests.now_s[listed.requests]
-        shares = shares_of(counts, listed.totals).T.astype(np.float32, order="C")
-        np.take(shares, listed.places, axis=1, out=out[:-2], mode="clip")
-        first_s = counts[:, FIRST] - 1
-        out[-2] = np.maximum(now_s - first_s[listed.places], 0)
-        out[-1] = np.maximum(now_s - np.maximum(counts[:, LATEST], first_s)[listed.places], 0)
-        return Support(shares.mean(axis=0)[listed.places])
+        shares, means = shares_of(listed.counts, listed.totals), np.empty(out.shape[1], np.float32)
+        pairs = listed.places, listed.requests
+        write_popularity(
+            listed.counts.ravel(), shares.ravel(), *pairs, requests.now_s, out.ravel(), means
+        )
+        return Support(means)
 
 
 class OwnItems(CandidateSource):
@@ -151,10 +154,12 @@ class OwnItems(CandidateSource):
         self, requests: Requests, listed: Listed, proposed: F32 | None, out: F32
     ) -> Support:
         out[:4] = 0 if proposed is None else proposed[:, listed.cells]
-        times_s = np.column_stack([requests.now_s, requests.times_s[:, :2]])
-        pauses_s = np.where(requests.items[:, :2] < 0, _LONG_S, np.maximum(-np.diff(times_s), 0))
-        of_users = np.vstack([pauses_s.T, np.minimum(requests.events, 200)]).astype(np.float32)
-        out[4:] = np.repeat(of_users, np.diff(listed.offsets), axis=1)
+        last_s, before_s = requests.times_s.T[:2]
+        own = np.array(
+            [requests.now_s - last_s, last_s - before_s, np.minimum(requests.events, 200)]
+        )
+        own[:2][requests.items.T[:2] < 0] = _LONG_S
+        np.maximum(own, 0, dtype=np.float32).take(listed.requests, axis=1, out=out[4:], mode="clip")
         return Support(out[1].copy())
 
 
@@ -191,11 +196,14 @@ class Neighbors(CandidateSource):
         )
 
     def most(self, requests: Requests, k: int) -> int:
-        return int(self._limits(requests, k).max())
+        return max(self._limits(requests, k).tolist())
 
     def propose(self, requests: Requests, k: int, pool: Pool, pull: Pull) -> tuple[F32, I32, F32]:
         latest = requests.items[:, : self._LATEST_ITEMS]
-        items, numbers = np.unique(latest, return_inverse=True)
+        if len(requests) == 1:  # a history has distinct items
+            items, numbers = latest[0], np.arange(latest.size)
+        else:
+            items, numbers = np.unique(latest, return_inverse=True)
         lists = np.add.outer(2 * np.maximum(items, 0), (0, 1)).reshape(-1)
         rows = pull({NEIGHBORS: self.state.list_keys(lists)})[NEIGHBORS]
         places = 2 * numbers.reshape(*latest.shape, 1) + (0, 1)
@@ -219,7 +227,7 @@ class Neighbors(CandidateSource):
         )
         newest: F32 = rows[places[:, 0, 0], :2]
         newest[latest[:, 0] < 0] = 0
-        return sums, causes, newest[:, LIST_TOTAL] / newest[:, LIST_UNIT].clip(min=1)
+        return sums, causes, newest[:, LIST_TOTAL] / np.maximum(newest[:, LIST_UNIT], 1)
 
     def describe(
         self, requests: Requests, listed: Listed, proposed: tuple[F32, I32, F32], out: F32
@@ -232,8 +240,8 @@ class Neighbors(CandidateSource):
 
     def _limits(self, requests: Requests, k: int) -> I64:
         """Return each request's number of candidates. It grows if some may prove to be items that the user had."""
-        spare = 0 if self.state.repeats else np.minimum(requests.forgotten, 2 * self._LIMIT)
-        return (np.full(len(requests), max(self._LIMIT, 2 * k)) + spare).astype(np.int64)
+        spare = np.minimum(requests.forgotten, 0 if self.state.repeats else 2 * self._LIMIT)
+        return spare + max(self._LIMIT, 2 * k)
 
 
 # In the order in which they propose. Popular must be first, because the metrics' baseline reads its inputs.

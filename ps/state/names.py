@@ -100,9 +100,9 @@ def decoded_names(fids: U64, read: ReadRows) -> tuple[list[str], list[bool]]:
     whole = [0 < len(text) < _FIRST_BYTES or text.endswith(_END) for text in texts]
     # Decoding drops the end mark, and a character that is cut in two.
     names = [text.replace(_NUL, b"\0").decode(errors="ignore") for text in texts]
-    for at in np.flatnonzero(np.logical_not(whole)).tolist():
-        names[at] += _CUT if names[at] else ""
-    return names, whole
+    return [
+        name + _CUT * bool(name and not ok) for name, ok in zip(names, whole, strict=True)
+    ], whole
 
 
 def stored_names(fids: U64, tables: Mapping[str, TableDelta]) -> list[str | None]:

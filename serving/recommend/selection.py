@@ -105,8 +105,8 @@ def select(shortlist: Shortlist, search: Search, caps: Caps, trial_share: float)
         bounds = scores if deviations is None else scores + deviations
         allowed = allowed[np.argsort(-bounds[allowed], kind="stable")]
     trials, chances = _trials(shortlist, caps, allowed, search, trial_share)
-    for one in trials.tolist():
-        allowed = allowed[allowed != one]
+    for trial in trials.tolist():
+        allowed = allowed[allowed != trial]
     if search.request.max_per:
         allowed = caps.narrowed(np.append(trials, allowed))[len(trials) :]
     slate = _NO_SLATE

@@ -96,7 +96,7 @@ class SourcedRetriever(Retriever):
     def warm_up(self) -> None:
         retrieval, pull = self._retrieval, self._predictor.pull
         with self._lock:
-            requests = self._requests(np.zeros(0, np.uint64), self._identities(["0"]), 0.0)
+            requests = self._requests(np.zeros(0, np.uint64), self._identities(["0"]), 0.0, None)
             contexts = np.zeros((1, len(retrieval.state.contexts)), np.uint64)
             found = retrieval.retrieve(retrieval.in_feed(requests, contexts, pull), DEFAULT_K, pull)
         if (clicks := retrieval.clicks) is not None:
@@ -114,9 +114,9 @@ class SourcedRetriever(Retriever):
         users = self._users(batch, request.guest)
         similar_to, session = map(self._identities, (request.similar_to, request.session))
         if len(similar_to):
-            requests = self._requests(users[:0], similar_to, now_us / _US)
+            requests = self._requests(users[:0], similar_to, now_us / _US, weights.version)
         else:
-            requests = self._requests(users, session, now_us / _US)
+            requests = self._requests(users, session, now_us / _US, weights.version)
         if retrieval.clicks is not None:
             check_context(request, self._predictor.spec)
             contexts = retrieval.state.contexts_in(batch)
@@ -127,7 +127,7 @@ class SourcedRetriever(Retriever):
         had = session[:0]
         if not (request.include_had or retrieval.state.repeats or len(similar_to)):
             # A session may be longer than a history, and retrieval checks only the first ID's seen items.
-            had = np.append(session, self._guests_items(users[1:]))
+            had = np.concatenate([session, self._guests_items(users[1:])])
         excluded = np.concatenate([search.excluded, similar_to, had])[None]
         served = _Served(
             *(self._predictor, retrieval, self._filtered, weights, context, self._schema),
@@ -191,19 +191,20 @@ class SourcedRetriever(Retriever):
             return np.empty(0, np.int64)
         return guest_items(state, guests, pull({USERS: guests})[USERS], pull)[1]
 
-    def _requests(self, users: U64, session: I64, now_s: float) -> Requests:
+    def _requests(self, users: U64, session: I64, now_s: float, version: object) -> Requests:
         """Return a request whose history joins those of `users`, followed by the items of the session."""
-        history = np.zeros((1, self._retrieval.state.history_width), np.float32)
         if len(users):
-            stored = self._predictor.pull({USERS: users})[USERS]
-            history = joined_histories(stored)
+            history = joined_histories(self._predictor.pull({USERS: users})[USERS])
+        else:
+            users = np.zeros(1, np.uint64)
+            history = np.zeros((1, self._retrieval.state.history_width), np.float32)
         if len(session):
             # The times of a session's items are not known, so they are taken to be a minute apart.
             times_s = int(now_s) - 60 * np.arange(len(session), 0, -1)
             times_s = np.maximum(times_s, int(history.view(np.uint32)[0, HISTORY_HEAD]))
             entries = history_entries(session, times_s, np.ones(len(session), np.float32))
             AddToHistory().add(history, np.zeros(len(session), np.int64), entries)
-        return Requests.of(np.append(users, np.uint64(0))[:1], np.array([now_s]), history)
+        return Requests.of(users[:1], np.array([now_s]), history, version)
 
     def _identities(self, names: Sequence[str]) -> I64:
         return values_of(self._item, names, self._predictor.spec).astype(np.int64)
@@ -240,7 +241,7 @@ class _Listed(Shortlist):
         self._inputs = retrieval.click_inputs(found, self.scores)
         self.scores, self.allowed = (
             clicks.logits(dense[CLICKS], self._inputs),
-            np.flatnonzero(passing),
+            passing.nonzero()[0],
         )
         self.deviations, self.outcomes = (
             clicks.deviations(listed),

@@ -10,9 +10,10 @@ from hypothesis import strategies as st
 
 from trilith.model.recommender import tables
 from trilith.model.recommender.candidates import Pool
+from trilith.model.recommender.kernels.inputs import write_popularity
 from trilith.model.recommender.kernels.pairs import AFTER, BEFORE, find_pairs
 from trilith.model.recommender.requests import Requests
-from trilith.model.recommender.sources import Neighbors
+from trilith.model.recommender.sources import Neighbors, shares_of
 from trilith.ps.merge_rules import words_of
 
 # The last two differ only in their high words.
@@ -195,3 +196,21 @@ def test_neighbors_sum_the_shares_of_the_latest_items_lists(seed, monkeypatch):
         assert sorted(found[before[r] :]) == sorted(new[:6])
         for at, item in enumerate(found):
             np.testing.assert_allclose(sums[r, at, :11], expected[item], rtol=1e-4)
+
+
+def test_popularity_inputs_are_decayed_shares_and_ages():
+    random = np.random.default_rng(1)
+    items, times_s = random.integers(0, 4, 300), np.sort(random.uniform(1, 3e5, 300))
+    rows, entries = np.zeros((5, 14), np.float32), tables.entries_of(times_s, np.ones(300))
+    for places in (items, np.full(300, 4)):
+        tables.AddDecayed().add(rows, places, entries)
+    counts, now_s = tables.doubles(rows), np.array([2e5, 4e5])
+    places, requests = np.array([2, 0, 3, 2]), np.array([0, 0, 1, 1])
+    out, means = np.empty((7, 4), np.float32), np.empty(4, np.float32)
+    shares = shares_of(counts[:4], counts[4]).ravel()
+    write_popularity(counts[:4].ravel(), shares, places, requests, now_s, out.ravel(), means)
+    left = np.exp2((times_s - times_s[-1]) / tables.HALF_LIVES_S[:, None])
+    wanted = (left @ (items[:, None] == places) + 0.02) / (left.sum(axis=1, keepdims=True) + 10)
+    ends_s = np.array([times_s[items == item][[0, -1]] for item in places]).T
+    assert out == pytest.approx(np.vstack([wanted, np.maximum(now_s[requests] - ends_s, 0)]))
+    assert means == pytest.approx(wanted.mean(axis=0))
