@@ -29,6 +29,7 @@ if TYPE_CHECKING:
     from trilith.ingest.events_service.stream_rules import JoinRules, SourceRules, StreamRules
     from trilith.model.catalog_updates import UpdateRule
     from trilith.model.event_time import EventTimeSpec
+    from trilith.model.recommender.events import EventWeights
 
 # The difflib ratio from which a name counts as a misspelling: "clikcs" for "clicks", but not "orders" for "offers".
 _SIMILAR = 0.8
@@ -137,6 +138,7 @@ def _of_source(
 ) -> Iterator[UnusableRecords]:
     names = records.schema.names
     yield from _misspelled(records, rules.columns)
+    yield from _of_types(records, rules.events, np.ones(records.num_rows, np.bool_))
     if rules.required:
         missing = np.logical_and.reduce([_missing(records, name) for name in rules.required])
         missing &= ~_updates(records, updates, missing)
@@ -153,6 +155,25 @@ def _of_source(
         yield UnusableRecords(np.ones(records.num_rows, np.bool_), reason)
     if rules.event_time is not None:
         yield from _of_event_times(records, rules.event_time)
+
+
+def _of_types(
+    records: pa.RecordBatch, label: EventWeights | None, among: Bool
+) -> Iterator[UnusableRecords]:
+    """Find a feed's outside events whose type is missing or has no weight, within the mask `among`."""
+    if label is None or label.event is None or not among.any():
+        return
+    for name in label.columns:
+        if (holder := _holder(records, name)) is None:
+            records = records.append_column(name, pa.nulls(records.num_rows))
+        elif holder != name:
+            return  # only a source can read a member such as "user.id"
+    label.extract(rows := InputRows(records, np.empty(0, np.int64)))
+    rejected = [at for at, one in rows.rejections.items() if one.column == label.event]
+    unknown = among & np.isin(np.arange(records.num_rows), rejected)
+    types = ", ".join(name for name, _ in label.weights)
+    reason = f"{label.event} is missing or unknown; send one of: {types}, or add the type to model.weights"
+    yield UnusableRecords(unknown, reason, True)
 
 
 def _of_event_times(records: pa.RecordBatch, spec: EventTimeSpec) -> Iterator[UnusableRecords]:
@@ -216,6 +237,7 @@ def _of_actions(
     for one in _of_joined(records, rules, now_us, joined):
         # A catalog update needs no request ID, but a valid time.
         yield one._replace(rows=one.rows & ~is_update) if one.reason.startswith(REQUEST) else one
+    yield from _of_types(records, rules.events, joined & is_update)
     joined, missing = joined & ~is_update, missing & ~is_update
     yield from _misspelled(records, (ACTION, VALUE))
     unknown = joined & ~_is_action(records, {*rules.label_actions, UNUSED, REPORT})

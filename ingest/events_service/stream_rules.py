@@ -10,6 +10,7 @@ if TYPE_CHECKING:
 
     from trilith.model.catalog_updates import UpdateRule
     from trilith.model.event_time import EventTimeSpec
+    from trilith.model.recommender.events import EventWeights
 
 
 @dataclass(frozen=True, slots=True)
@@ -18,7 +19,7 @@ class SourceRules:
 
     required: A record needs a value in one of these columns, such as the labels. May be empty.
     features: The columns that features read.
-    columns: All columns that the job reads.
+    columns: All columns that the job reads. events: The reader of a feed's outside events.
     """
 
     stream: str
@@ -26,6 +27,7 @@ class SourceRules:
     features: frozenset[str]
     columns: frozenset[str]
     event_time: EventTimeSpec | None
+    events: EventWeights | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -35,7 +37,7 @@ class JoinRules:
     label_actions: The actions that labels count.
     other_actions: Further actions, which are stored unchecked.
     item: How the job's servers identify items. None if other programs write the impressions.
-    max_ahead_us: How far an event time may be ahead of the clock.
+    max_ahead_us: How far an event time may be ahead of the clock. events: As in SourceRules.
     """
 
     impressions: str
@@ -45,6 +47,7 @@ class JoinRules:
     other_actions: frozenset[str]
     item: Literal["id", "position"] | None
     max_ahead_us: int
+    events: EventWeights | None = None
 
 
 @dataclass(frozen=True, slots=True)

@@ -10,7 +10,7 @@ from trilith.ingest.events_service.stream_rules import JoinRules, SourceRules, S
 from trilith.job.opening.join import JOINER_STATE, streams_folder
 from trilith.job.opening.runtime import logged_impressions
 from trilith.job.recipe.examples import draws_negatives, event_time_of, unjoined_rule, update_rule
-from trilith.job.recipe.recommender import is_feed
+from trilith.job.recipe.recommender import feed_events, is_feed
 from trilith.job.schema.columns import named_columns
 from trilith.job.schema.live_sources import EmbeddedLogSource
 from trilith.model.event_time import OffsetClock
@@ -134,11 +134,9 @@ def _source_rules(job: LoadedJob, stream: str, errors: ErrorLocations) -> Source
         columns = columns - explode.lists.keys() | features
         columns |= {name for name in (explode.positive_in, explode.positive_at) if name}
     time = event_time_of(job, errors)
-    if isinstance(time, OffsetClock):
-        return SourceRules(stream, required, frozenset(features), frozenset(columns), None)
-    return SourceRules(
-        stream, required, frozenset(features), frozenset({*columns, time.column}), time
-    )
+    spec = None if isinstance(time, OffsetClock) else time
+    read = frozenset(columns if spec is None else {*columns, spec.column})
+    return SourceRules(stream, required, frozenset(features), read, spec, feed_events(job))
 
 
 def _join_rules(job: LoadedJob, join: JoinSection) -> JoinRules:
@@ -152,6 +150,7 @@ def _join_rules(job: LoadedJob, join: JoinSection) -> JoinRules:
         frozenset(() if events is None else events.other_actions) - actions,
         None if impressions is None else "position" if impressions.item is None else "id",
         int(join.max_ahead * 1_000_000),
+        feed_events(job),
     )
 
 

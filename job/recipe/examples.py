@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any, TypeGuard
 
 from trilith.ingest.joiner.spec import ACTION, REQUEST
 from trilith.ingest.sources.passes import name_in_source
-from trilith.job.recipe.recommender import event_weights, is_feed, selection_rules
+from trilith.job.recipe.recommender import event_weights, feed_events, selection_rules
 from trilith.job.schema.events import EVENT_TIMES
 from trilith.job.schema.problems import did_you_mean
 from trilith.model.catalog_updates import UpdateRule
@@ -239,12 +239,11 @@ def update_rule(job: LoadedJob, labels: Sequence[str]) -> UpdateRule | None:
 
 def unjoined_rule(job: LoadedJob) -> UpdateRule | None:
     """Return the test for the actions that go straight to the examples: catalog updates, and a feed's events."""
-    rule, model = update_rule(job, (REQUEST, ACTION)), job.settings.model
-    if rule is None or not (isinstance(model, RecommenderModel) and is_feed(job)):
+    rule, label = update_rule(job, (REQUEST, ACTION)), feed_events(job)
+    if rule is None or label is None:
         return rule
-    label = event_weights(job, model)
     users = filter(None, [label.user, label.guest])
-    return rule.with_events(label.column, users, {REQUEST, ACTION} - {model.event or ""})
+    return rule.with_events(label.column, users, {REQUEST, ACTION} - {label.event or ""})
 
 
 def _computed(job: LoadedJob, errors: ErrorLocations) -> tuple[ComputedColumn, ...]:

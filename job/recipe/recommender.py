@@ -103,6 +103,14 @@ def event_weights(job: LoadedJob, model: RecommenderModel) -> EventWeights:
     )
 
 
+def feed_events(job: LoadedJob) -> EventWeights | None:
+    """Return the reader of a feed's events, or None if the job is no feed."""
+    model = job.settings.model
+    return (
+        event_weights(job, model) if isinstance(model, RecommenderModel) and is_feed(job) else None
+    )
+
+
 def with_item_attributes(features: FeatureSpec) -> FeatureLayout:
     """Return the layout of the features, with the attributes and selection rules of the recommended items."""
     own = (one for one in features.features if one.attribute_of)
