@@ -26,7 +26,13 @@ from trilith.ingest.joiner.inputs import JoinInputs
 from trilith.ingest.joiner.joiner import Joiner
 from trilith.ingest.joiner.outputs import Outputs
 from trilith.ingest.joiner.parked import ParkedRows
-from trilith.ingest.joiner.records import AFTER_ALL, BEFORE_ALL, REPORTED, with_timestamps
+from trilith.ingest.joiner.records import (
+    AFTER_ALL,
+    BEFORE_ALL,
+    REPORTED,
+    as_outside,
+    with_timestamps,
+)
 from trilith.ingest.joiner.segments import Segments
 from trilith.ingest.joiner.spec import REQUEST
 from trilith.ingest.joiner.store import Changes, Era, JoinState, JoinStore
@@ -82,6 +88,7 @@ class JoinPlan:
     updates: The test for catalog updates among the actions. They are copied to the examples at once.
         So are the events that a feed did not cause.
     event_time: Set if impressions have the job's time as a timestamp in another column. Updates then get it too.
+    is_feed: Whether the copied records are marked as OUTSIDE.
     """
 
     spec: JoinSpec
@@ -101,6 +108,7 @@ class JoinPlan:
     partitioner: str | None = None
     updates: UpdateRule | None = None
     event_time: EventTimeSpec | None = None
+    is_feed: bool = False
 
     @property
     def consumer(self) -> str:
@@ -254,10 +262,9 @@ class JoinerProcess(Closing):
         # Joiners that all read the whole stream leave these records to the first.
         if plan.part == 0 or plan.partitioner is not None:
             updates = where(actions, is_update)
-            timed = (
-                updates if plan.event_time is None else with_timestamps(updates, plan.event_time)
-            )
-            self._changes.examples.append(timed)
+            if plan.event_time is not None:
+                updates = with_timestamps(updates, plan.event_time)
+            self._changes.examples.append(as_outside(updates) if plan.is_feed else updates)
         return where(actions, ~is_update)
 
     def commit(self) -> None:

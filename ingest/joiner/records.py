@@ -12,6 +12,7 @@ import pyarrow.compute as pc
 from trilith.ingest.arrow import arrow_array
 from trilith.ingest.joiner.keys import keys_of, request_keys
 from trilith.ingest.joiner.spec import ACTION, ITEM, ITEMS, REPORT, REQUEST, TIME, UNUSED, VALUE
+from trilith.ingest.stream.events import COUNTER, OUTSIDE
 from trilith.model.arrow import empty_text, filled_words, lists_of, nulls, plain, take
 from trilith.model.errors import FeatureError
 from trilith.model.features.rows import InputRows
@@ -189,6 +190,12 @@ def without_times_after(records: pa.RecordBatch, latest_us: I64) -> pa.RecordBat
     column: Any = records.column(place)
     nothing = pa.scalar(None, column.type)
     return records.set_column(place, TIME, pc.if_else(arrow_array(absurd), nothing, column))
+
+
+def as_outside(records: pa.RecordBatch) -> pa.RecordBatch:
+    """Mark records as coming from outside a feed."""
+    own = records.select([name for name in records.schema.names if name != COUNTER])
+    return own.append_column(COUNTER, pa.repeat(OUTSIDE, records.num_rows))
 
 
 def with_timestamps(records: pa.RecordBatch, spec: EventTimeSpec) -> pa.RecordBatch:

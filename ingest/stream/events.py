@@ -35,9 +35,10 @@ _MAX_RECORD_CHARS = 1_000
 
 
 # The column that says how a record updates statistics, which are known before its example is due. NOT marks a
-# training example that is not counted. SHOWN and ACTED mark count-only records.
+# training example that is not counted. SHOWN and ACTED mark count-only records. OUTSIDE marks a feed's outside
+# events and catalog updates, which other models on the same stream skip if they cannot use them.
 COUNTER = "tally"
-NOT, SHOWN, ACTED = "not", "shown", "acted"
+NOT, SHOWN, ACTED, OUTSIDE = "not", "shown", "acted", "outside"
 # The column of an ACTED record with the time from the impression to the action.
 ACTION_DELAY = "tally_delay_us"
 # The prefix of the columns that Trilith adds to records for its own use.
@@ -307,7 +308,7 @@ def only_counted(columns: pa.RecordBatch) -> Bool | None:
 
 
 def counted_as(columns: pa.RecordBatch, how: str) -> Bool:
-    """Return a mask of the rows marked `how` for statistics: NOT (uncounted), SHOWN or ACTED."""
+    """Return a mask of the rows marked `how` for statistics: NOT (uncounted), SHOWN, ACTED or OUTSIDE."""
     equal: Any = pc.equal(columns.column(COUNTER), pa.scalar(how))
     found: Bool = equal.fill_null(False).to_numpy(zero_copy_only=False)
     return found

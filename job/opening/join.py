@@ -13,14 +13,13 @@ from trilith.base.clock import SystemClock
 from trilith.ingest.errors import JoinSpecError, JoinStoreError, SinkError
 from trilith.ingest.joiner.spec import REQUEST, TIME, JoinSpec, LabelSpec
 from trilith.job.opening.runtime import logged_impressions
-from trilith.job.recipe.examples import event_time_of, label_of, unjoined_rule
-from trilith.job.recipe.recommender import is_feed
+from trilith.job.recipe.examples import event_time_of, unjoined_rule
+from trilith.job.recipe.recommender import feed_events, is_feed
 from trilith.job.recipe.state import tallied_columns
 from trilith.job.schema.document import ErrorLocations
 from trilith.job.schema.join import MOST_PARTITIONS
 from trilith.job.schema.live_sources import EmbeddedLogSource
 from trilith.model.event_time import EventTimeSpec
-from trilith.model.recommender.events import EventWeights
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
@@ -175,16 +174,17 @@ def open_join(
             part=part,
             parts=parts,
             more_sinks=streams.sinks[1:],
-            partitioned_by=_partitioned_by(job, errors),
+            partitioned_by=_partitioned_by(job),
             partitioner=streams.partitioner,
             updates=unjoined_rule(job),
             event_time=_logged_time(job, errors),
+            is_feed=is_feed(job),
         )
 
 
-def _partitioned_by(job: LoadedJob, errors: ErrorLocations) -> str:
+def _partitioned_by(job: LoadedJob) -> str:
     """Return the column that keeps a slate's examples together, and in a feed all those of a user."""
-    if is_feed(job) and isinstance(label := label_of(job, errors), EventWeights):
+    if (label := feed_events(job)) is not None:
         return label.user
     return job.settings.slate_column or REQUEST
 

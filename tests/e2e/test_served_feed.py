@@ -158,6 +158,10 @@ def test_a_client_of_the_released_recommender_keeps_working(tmp_path):
         until(lambda: records(job.parent / "runs" / "data-online" / job.name, "examples"))
         command("job", "validate", job)  # the job can restart, although no example has a type yet
         event = {"user": 1000, "sku": 7, "action": "view", "ts": time.time_ns() // 10**6}
+        for wrong in ({"action": "veiw"}, {}):
+            response = site.web.unchecked(EVENTS, {"user": 1000, "sku": 7} | wrong)
+            assert response.status == 400
+            assert "unknown; send one of: view, purchase" in str(response.body)
         site.post(EVENTS, [event, {"user": "ada", "sku": 3, "action": "purchase"}, {"sku": 99}])
         for user, reason in ((1000, "after 7"), ("ada", "after 3")):
             until(lambda: reason in site.slate(user, 21)["reasons"], reason)  # noqa: B023
@@ -203,14 +207,18 @@ def test_pages_reports_random_slates_and_the_status_page(tmp_path):
     assert 3 < len({one["request_id"] for one in examples(job) if one["served_randomly"]}) < 28
 
 
-def test_a_feed_and_a_factorization_machine_challenge_a_feed(tmp_path):
+def test_two_models_challenge_a_feed_and_the_other_feed_is_promoted(tmp_path):
     job = init_from_items(tmp_path, "--window", "2m")
     live = yaml.safe_load(job.read_text())
     shared = {key: live[key] for key in ("source", "stages", "event_time", "label", "features")}
     challengers = {
-        "feed": {"model": live["model"] | {"neighbors": 32}},
+        "feed": {
+            "model": live["model"] | {"neighbors": 32},
+            "features": [*live["features"], {"name": "hour", "kind": "hour_of_day"}],
+        },
         "fm": {"model": {"kind": "fm"}, "serve": {"recommend": {"item": "item", "selection": {}}}},
     }
+    target = "-t", tmp_path / live["store"]["url"]
     with served(job) as (site, page):
         site.wait_for_items(len(ITEMS))
         site.post(EVENTS, [{"item": "new"}, {"user": "ada", "item": "i3"}])
@@ -219,13 +227,24 @@ def test_a_feed_and_a_factorization_machine_challenge_a_feed(tmp_path):
         for name, own in challengers.items():
             file = tmp_path / f"{name}.yaml"
             file.write_text(yaml.safe_dump(shared | own | {"job": name, "store": {"url": name}}))
-            command("train", file)
-            command("models", "add", file, "--share", "30%", "-t", tmp_path / live["store"]["url"])
+            command("train", file, "--json", tmp_path / "outcome.json")
+            outcome = json.loads((tmp_path / "outcome.json").read_text())
+            # Only a feed can use the outside event.
+            assert (outcome["quarantined"], outcome["passed_over"]) == (0, int(name == "fm"))
+            command("models", "add", file, "--share", "30%", *target)
             site.wait_for_items(len(ITEMS) + 1, model=name)
             assert "i17" not in site.everything("ada", model=name)
         for number in range(30):
             slate = site.slate(f"u{number}", request_id=f"r{number}")
             site.click(slate, slate["items"][0])
-        assert close_windows([site], page, requests=31)["loop_clicks"] == 31
+        command("models", "share", "fm", "0%", *target)
+        command("promote", "feed", "--max-behind", "1h", *target)
+        slate = site.slate("eve")
+        assert slate["model"] == "feed"
+        site.click(slate, clicked := slate["items"][0])
+        until(lambda: clicked not in site.everything("eve", model=live["job"]), "the click counts")
+        command("train", tmp_path / "feed.yaml")
+        until(lambda: clicked not in site.everything("eve"), "the promoted feed counts it too")
+        assert close_windows([site], page, requests=32)["loop_clicks"] == 32
         assert page.unchecked("/status.json").body["quarantined"] == {}
     assert {one["model_name"] for one in examples(job)} == {live["job"], *challengers}

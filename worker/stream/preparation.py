@@ -15,6 +15,7 @@ from trilith.ingest.stream.events import (
     ACTION_DELAY,
     NO_TIME,
     NOT,
+    OUTSIDE,
     SHOWN,
     counted_as,
     only_counted,
@@ -24,6 +25,7 @@ from trilith.model.assemble import concatenated, select
 from trilith.model.event_time import OffsetClock
 from trilith.model.names import id_texts
 from trilith.model.numbers import numbers_of
+from trilith.model.recommender.events import EventWeights
 from trilith.model.slates import are_adjacent
 from trilith.model.values import shown
 from trilith.worker.metrics.repeats import row_hashes
@@ -257,6 +259,8 @@ def _prepared(
     described = None
     if bad and (rule := examples.update_rule) is not None:
         records, bad, described = _without_updates(records, event_ts_us, bad, rule, examples)
+    if bad and is_counter is not None and not isinstance(examples.label, EventWeights):
+        records, bad = _without_outside_events(records, bad, examples.update_rule)
     good = records.reject({b.row: b.reason for b in bad}, {b.row: b.value for b in bad})
     if len(good.places) < batch.size:
         # Some examples were rejected because of other examples of the same record.
@@ -369,6 +373,19 @@ def _without_updates(
     )
     updates = CatalogUpdates(len(rows), items, names, int(event_ts_us[rows].max()))
     return records.only(left), bad, _Described(counted, updates)
+
+
+def _without_outside_events(
+    records: MicroBatch, bad: Sequence[BadRow], rule: UpdateRule | None
+) -> tuple[MicroBatch, Sequence[BadRow]]:
+    """Skip the bad rows that only a feed can use. Invalid catalog updates stay among the bad rows."""
+    rows = np.array([one.row for one in bad])
+    rows = np.sort(rows[counted_as(records.columns, OUTSIDE)[rows]])
+    if rule is not None and len(rows):
+        rows = rows[~rule.matches(records.only(rows).columns)]
+    left, skipped = np.delete(np.arange(len(records.places)), rows), {*rows.tolist()}
+    bad = [replace(b, row=int(np.searchsorted(left, b.row))) for b in bad if b.row not in skipped]
+    return replace(records.only(left), skipped=records.skipped + len(rows)), bad
 
 
 def _with_updates(seen: CountedExamples | None, updates: CountedExamples) -> CountedExamples:
