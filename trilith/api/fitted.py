@@ -36,6 +36,7 @@ from trilith.job.schema.compatibility import require, setting_warnings
 from trilith.job.schema.document import url_or_path
 from trilith.model.arrow import plain
 from trilith.model.packed import packed_name
+from trilith.model.recommender.events import EventWeights
 from trilith.worker.stream.replay import FIRST_REPLAY
 
 if TYPE_CHECKING:
@@ -124,6 +125,10 @@ class Fitted:
         if not self.single_calls:
             require(self.job.document, "Model.learn_one", SpecError)
             self._check_settings("Model.learn_one", "DataFrame")
+        label = (examples := self.engine.plan.examples).label
+        if isinstance(label, EventWeights) and label.click and self.label not in record:
+            unread = record.keys() - {*examples.columns, *examples.optional_columns, REQUEST}
+            TableData([record], self._given, self.job.document.folder).check_label(label, unread)
         fitted, records, guesses = self, self._first_records, self.guesses
         contradicted = guesses.contradicted(record)
         is_last = records is not None and len(records) + 1 == _FIRST_RECORDS

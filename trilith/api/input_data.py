@@ -165,19 +165,22 @@ class TableData:
         found = {name: np.fmax.reduce(np.modf(np.asarray(table[name]))[0] % 1) for name in floats}
         return dict.fromkeys(self.frame.names) | found
 
+    def check_label(self, label: EventWeights, unread: set[str]) -> None:
+        """Raise SourceSpecError or warn if one of the `unread` columns may be a feed's missing label."""
+        if label.click is not None and unread and not self._has(click := label.click.column):
+            self._check([click] if did_you_mean(click, unread) else [])
+            if self._has(label.user) or self._has(label.guest or label.user):
+                warn(
+                    f"the data has no column {click}, so its rows are positive events; if {min(unread)} is the label, rename it"
+                )
+
     def _omitted(self, examples: ExampleSpec, names: Sequence[str]) -> list[str]:
         """Return the absent columns that events or a catalog need not have, unless they seem misspelled."""
         unknown, label, may = {*self.frame.names} - {*names}, examples.label, _optional(examples)
         if isinstance(label, EventWeights) and self._has(label.column):
             users = {label.user, label.guest or label.user}
             if label.click is not None:
-                # Impressions must not count as positive events because their label has another name.
-                unread, click = unknown - {*examples.optional_columns}, label.click.column
-                self._check([click] if did_you_mean(click, unread) else [])
-                if unread and not self._has(click) and any(map(self._has, users)):
-                    warn(
-                        f"the data has no column {click}, so its rows are positive events; if {min(unread)} is the label, rename it"
-                    )
+                self.check_label(label, unread := unknown - {*examples.optional_columns})
                 may |= {*examples.features.columns} - users - {label.column}
                 may |= {*label.columns} if not unread else set()
             if any(map(self._has, users)):

@@ -8,6 +8,7 @@ import pytest
 
 import trilith
 from trilith.base.errors import SpecError
+from trilith.ingest.errors import SourceSpecError
 from trilith.job.errors import JobFileError
 from trilith.model.recommender.exposure import VIEWS
 
@@ -220,3 +221,16 @@ def test_the_state_of_a_user_is_bounded_and_expires():
         model.partial_fit({"item": range(500), "time": [BEGIN_S + 2 * DAY_S] * 500})
     assert rows() == [0, 0, 0]
     assert "499" in model.recommend("ada", 500).items
+
+
+def test_learn_one_does_not_silently_take_a_misnamed_label_for_a_positive_event():
+    model = feed(3)
+    with pytest.raises(SourceSpecError, match="no column click, did you mean clicked"):
+        model.learn_one({"user": "ada", "item": 1, "clicked": 0})
+    assert len(model.recommend("ada").items) == 3
+    with pytest.warns(UserWarning, match="if tapped is the label"):
+        model.learn_one({"user": "ada", "item": 1, "tapped": 0})
+    with warnings.catch_warnings(action="error"):
+        model.learn_one({"item": 3, "title": "Up"})
+        model.learn_one({"user": "bo", "item": 1})
+        model.learn_one({"user": "bo", "item": 2, "clicks_today": 4}, 0)
