@@ -207,6 +207,8 @@ def test_a_log_with_a_reserved_column_gets_a_recommender_that_trains_on_events()
         ("sku\nlamp\ndesk chair\nrug\n", [], ["user", "sku"]),
         ("lamp\nchair\nrug\n", ["--user=reader"], ["reader", "item"]),
         ("7\n8\n9\n", [], ["user", "item"]),
+        ("product_name\nlamp\nchair\nrug\n", [], ["user", "product_name"]),
+        ("item-1\nitem-2\nitem-3\n", [], ["user", "item"]),
         ("id,title,genres\n1,Up,a|b\n2,Heat,a|c\n3,Big,b|c\n", [], ["user", "id", "genres"]),
         (
             "ref,in_stock\na,1\nb,0\nc,1\n",

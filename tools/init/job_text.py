@@ -188,7 +188,7 @@ def _online_recommender(draft: Draft, name: str, window: str, now_us: int) -> Dr
             "join.actions": f'in Python: trilith.Client(..., actions="{_STREAM}")',
         }
     elif draft.is_catalog:
-        raise InitError(f"a feed reserves the name {', '.join(taken)}; rename the column")
+        raise InitError(f"a feed reserves the name {', '.join(taken)}; rename or remove the column")
     else:
         notes.append(
             f"a feed reserves the name {', '.join(taken)}, so this job trains on your events alone; rename "

@@ -212,8 +212,8 @@ def _delimiter(text: str) -> str:
 def _is_header(first: Sequence[str], body: Sequence[Sequence[str]]) -> bool:
     """Return whether the first row differs in kind from the rows below it."""
     if len(first) == 1 and not all(_NUMBER.fullmatch(row[0]) for row in body):
-        word = re.sub(r"[\W_]|(?<=.)id$", "", first[0].lower())
-        return word in ID_WORDS | ITEM_WORDS | {"name", "title", "url"}
+        known = "|".join(ID_WORDS | ITEM_WORDS | {"name", "title", "url"})
+        return bool(re.fullmatch(f"({known}){{1,3}}", re.sub(r"[\W_]", "", first[0].lower())))
     is_data = False
     for at, cell in enumerate(first):
         below = [row[at] for row in body if row[at]]
