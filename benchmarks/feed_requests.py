@@ -95,15 +95,17 @@ def request_us(items: int, users: int) -> Figures:
             log.close()
         return 1e6 * (time.process_time() - began_s) / len(requests)
 
-    rounds = [
-        (timed(plain, logs=False), timed(feed, logs=False), timed(feed, logs=True))
-        for _ in range(_ROUNDS)
-    ]
+    plain_us, feed_us, logging_us = np.transpose(
+        [
+            (timed(plain, logs=False), timed(feed, logs=False), timed(feed, logs=True))
+            for _ in range(_ROUNDS)
+        ]
+    )
     return {
-        "recommender_us": median([one[0] for one in rounds]),
-        "feed_us": median([one[1] for one in rounds]),
-        "feed_vs_recommender": median([one[1] / one[0] for one in rounds]),
-        "logging_feed_vs_recommender": median([one[2] / one[0] for one in rounds]),
+        "recommender_us": median(plain_us.tolist()),
+        "feed_us": median(feed_us.tolist()),
+        "feed_vs_recommender": median((feed_us / plain_us).tolist()),
+        "logging_feed_vs_recommender": median((logging_us / plain_us).tolist()),
     }
 
 

@@ -17,6 +17,7 @@ from trilith.model.features.entries import is_missing
 from trilith.model.features.rows import InputRows
 from trilith.model.fids import is_anonymous, missing_fid, slot_prefix
 from trilith.model.recommender.events import EventWeights
+from trilith.model.recommender.logged import SOURCE
 from trilith.model.slates import DRAWN_SLATE
 from trilith.model.values import shown, texts
 
@@ -115,8 +116,8 @@ class ExampleSpec:
         """The names of the raw columns that are read if the source has them."""
         served = () if self.served is None else self.served.columns
         shown = () if self.impressions is None else self.impressions.columns
-        if isinstance(self.label, EventWeights) and self.label.click is not None:
-            shown += self.label.click.columns
+        if isinstance(self.label, EventWeights):
+            shown += (SOURCE,) if self.label.click is None else self.label.click.columns
         return (*self.features.logged, *self._slate_columns, *served, *shown)
 
     @property

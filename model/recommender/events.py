@@ -11,6 +11,7 @@ import pyarrow as pa
 from trilith.model.fids import MISSING_IDENTITY, column_fids
 from trilith.model.labels import LabelSpec
 from trilith.model.recommender.impressions import POSITION_COLUMN
+from trilith.model.recommender.logged import SOURCE
 
 if TYPE_CHECKING:
     from trilith.base.arrays import F32, U64, Bool
@@ -68,6 +69,10 @@ class EventWeights(LabelSpec):
         """Return the labels of a feed's impressions as float32[n], with NaN for all other records."""
         found = np.full(rows.size, np.nan, np.float32)
         if self.click is None:
+            problem = (
+                "marks an impression, which is no positive event; give this recommender a label"
+            )
+            rows.reject(_has_value(rows, SOURCE), _SUBJECT, SOURCE, problem)
             return found
         column = self.click.column
         has_label = _has_value(rows, column)

@@ -157,12 +157,12 @@ def _response(shortlist: Shortlist, selected: Selected, search: Search) -> TopIt
     """Return the selected items, with their propensities and what their impressions log."""
     best, slate, trials = selected
     top = shortlist.response(best)
-    if slate is None or search.slate is None:
+    if search.slate is None:
         return top
     top = top._replace(
         prediction=replace(top.prediction, request_id=search.slate.request_id, slate=slate)
     )
-    if shortlist.outcomes is None:
+    if slate is None or shortlist.outcomes is None:
         return top
     outcomes, ranked, now_s = (
         shortlist.outcomes.take(best),

@@ -234,3 +234,15 @@ def test_learn_one_does_not_silently_take_a_misnamed_label_for_a_positive_event(
         model.learn_one({"item": 3, "title": "Up"})
         model.learn_one({"user": "bo", "item": 1})
         model.learn_one({"user": "bo", "item": 2, "clicks_today": 4}, 0)
+
+
+def test_a_recommender_without_a_label_quarantines_the_impressions_of_a_feed():
+    records = {"user": [1, 1, 2], "item": [7, 8, 9], "@source": [None, None, "popular"]}
+    with pytest.warns(trilith.DataWarning, match="give this recommender a label"):
+        model = trilith.Model("recommender").fit(records)
+    assert {*model.recommend("ada").items} == {"7", "8"}
+
+
+def test_an_empty_slate_keeps_its_request_id():
+    slate = feed(2).recommend("ada", exclude=[0, 1], request_id="r1")
+    assert (slate.items, slate.request_id) == ((), "r1")
