@@ -10,7 +10,7 @@ from trilith.base.errors import BlockError, CorruptFileError, FileMissingError
 from trilith.ps.block.block import Cursor
 from trilith.ps.block.log import payload_bytes
 from trilith.ps.store.block_file import read_block
-from trilith.ps.store.catalog import CheckpointCatalog
+from trilith.ps.store.catalog import CheckpointCatalog, NewestCheckpoint
 from trilith.ps.store.names import block_name, version_of
 from trilith.ps.store.rows import ALL_BUCKETS
 from trilith.ps.store.whole_shard import read_shard_pieces
@@ -52,7 +52,7 @@ class StoredBlocks:
         self._clock = clock
         self._buckets = buckets
         self._poll_every_s = poll_every_s
-        self._catalog = CheckpointCatalog(location)
+        self._poller = NewestCheckpoint(location)
         self._looking = threading.Lock()
         self._newest: Manifest | None = None
         self._polled_s: float | None = None
@@ -134,8 +134,9 @@ class StoredBlocks:
         with self._looking:
             now_s = self._clock.monotonic_s()
             if damaged or self._polled_s is None or now_s - self._polled_s >= self._poll_every_s:
-                self._newest = self._catalog.newest_intact(damaged)
-                self._polled_s = now_s
+                self._newest = self._poller.poll(damaged)
+                # A slow poll must not use up the time for which its result is cached.
+                self._polled_s = self._clock.monotonic_s()
             found = self._newest
         return None if found is None or found.model != self._model else found
 

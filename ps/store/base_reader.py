@@ -33,10 +33,10 @@ class FileRanges:
     Raises FileMissingError, StoreUnavailableError, or CorruptFileError if the file is shorter than expected.
     """
 
-    def __init__(self, location: Location, name: str) -> None:
+    def __init__(self, location: Location, name: str, size_bytes: int | None = None) -> None:
         self.name = name
         self._location = location
-        self.size_bytes = location.size(name)
+        self.size_bytes = location.size(name) if size_bytes is None else size_bytes
 
     def read(self, offset: int, size: int) -> bytes:
         data = self._location.read_range(self.name, offset, size)

@@ -49,13 +49,18 @@ def read_block(location: Location, shard: int, at: Cursor, model: str | None = N
 
 
 def read_in_pieces(
-    location: Location, shard: int, at: Cursor, on_read: Callable[[int], None]
+    location: Location,
+    shard: int,
+    at: Cursor,
+    on_read: Callable[[int], None],
+    size_bytes: int | None = None,
 ) -> tuple[Block, Pieces]:
     """Return a verified block's header, and an iterator over its rows. Raises the errors of read_block().
 
     on_read: Called with the number of bytes at each read. Large files are read twice, and count half.
+    size_bytes: The file's size, if it is known. This saves a request.
     """
-    file = FileRanges(location, block_name(shard, at))
+    file = FileRanges(location, block_name(shard, at), size_bytes)
     if file.size_bytes <= PIECE_BYTES:
         block = read_block(location, shard, at)
         on_read(file.size_bytes)

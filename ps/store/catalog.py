@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
@@ -13,7 +14,7 @@ from trilith.base.errors import (
     NoCheckpointError,
 )
 from trilith.ps.block.block import Cursor
-from trilith.ps.store.inventory import Inventory, blocks_added, newest_first
+from trilith.ps.store.inventory import Inventory, age_order, blocks_added, newest_first
 from trilith.ps.store.lease_record import fencing_tokens
 from trilith.ps.store.manifest import decode_manifest, decode_snapshot
 from trilith.ps.store.names import (
@@ -39,6 +40,9 @@ if TYPE_CHECKING:
 
 # The number of concurrent reads of small files from a remote store.
 _READERS = 16
+# A poll lists this many known manifests again. A replaced writer may add one last manifest, whose name sorts
+# after those of its successor.
+_OVERLAP = 8
 
 
 @dataclass(frozen=True, slots=True)
@@ -303,6 +307,49 @@ class CheckpointCatalog:
             f"store {self.location.url} has no checkpoint of epoch {epoch}; "
             + (what if nearest else "it has none at all")
         )
+
+
+class NewestCheckpoint:
+    """A poller of a store's newest intact checkpoint, which lists only the last manifests. Not thread-safe."""
+
+    def __init__(self, location: Location) -> None:
+        self._catalog = CheckpointCatalog(location)
+        self._found: Manifest | None = None
+        self._after = ""
+        # The manifests after `_after` at the last poll, or None if the next poll must check all files.
+        self._listed: list[FileInfo] | None = None
+
+    def poll(self, damaged: Collection[str] = ()) -> Manifest | None:
+        """Return the newest checkpoint that avoids the damaged files, or None. Raises StoreError.
+
+        A new checkpoint's files are assumed to exist. If one does not, call this again with its name.
+        """
+        if damaged:
+            self._listed = None
+            return self._catalog.newest_intact(damaged)
+        before = self._listed
+        after = "" if before is None else self._after
+        listed = self._catalog.location.list_after(MANIFESTS, after)
+        listed = [info for info in listed if info.name == manifest_name(_cursor(info.name))]
+        if listed == before:
+            return self._found
+        newest = next(iter(newest_first(_cursor(info.name) for info in listed)), None)
+        found = None
+        if before and newest is not None and self._continues(newest):
+            with suppress(NoCheckpointError, CorruptFileError):
+                found = self._catalog.read(newest)
+        self._found = found = found or self._catalog.newest_intact()
+        # Keep the newest checkpoint's name in the listing, to notice if the store is replaced.
+        names = [info.name for info in listed]
+        is_newest = found is not None and found.at == newest
+        end = names.index(manifest_name(found.at)) if found is not None and is_newest else 0
+        self._after = names[end - _OVERLAP] if end >= _OVERLAP else after
+        is_settled = is_newest or not (listed or after)
+        self._listed = [info for info in listed if info.name > self._after] if is_settled else None
+        return found
+
+    def _continues(self, at: Cursor) -> bool:
+        return self._found is not None and age_order(at) >= age_order(self._found.at)
 
 
 def checkpoints_of(inventory: Inventory) -> list[CheckpointInfo]:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from functools import cached_property
 from typing import TYPE_CHECKING
 
 from trilith.base.errors import CorruptFileError, ShapeError
@@ -46,7 +47,8 @@ class ChainReader:
     ) -> Iterator[tuple[Block, Pieces]]:
         """Yield each incremental update as a header and pieces of rows. See read_in_pieces()."""
         for number, at in enumerate(self.chain.blocks):
-            head, pieces = read_in_pieces(self._location, self.chain.shard, at, on_read)
+            size = self._sizes[block_name(self.chain.shard, at)]
+            head, pieces = read_in_pieces(self._location, self.chain.shard, at, on_read, size)
             yield self._checked(head, number), pieces
 
     def _checked(self, block: Block, number: int) -> Block:
@@ -71,9 +73,12 @@ class ChainReader:
                 f"to model {known}",
             )
 
+    @cached_property
+    def _sizes(self) -> dict[str, int]:
+        return self._location.sizes([block_name(self.chain.shard, at) for at in self.chain.blocks])
+
     def block_bytes(self) -> int:
-        names = (block_name(self.chain.shard, at) for at in self.chain.blocks)
-        return sum(self._location.size(name) for name in names)
+        return sum(self._sizes.values())
 
     def size_bytes(self) -> int:
         return self.block_bytes() + (0 if self.base is None else self.base.size_bytes)

@@ -67,8 +67,8 @@ class BoundedFilesystem:
                 f"store {printable_url(url)} has no bucket or host; use {scheme}://NAME/FOLDER"
             )
         options: dict[str, Any] = {}
-        self._may_add_checksums = scheme in {"s3", "s3a"}
-        if self._may_add_checksums:
+        self.is_s3 = self._may_add_checksums = scheme in {"s3", "s3a"}
+        if self.is_s3:
             plain = {
                 key: "when_required"
                 for key, variable in _S3_CHECKSUMS.items()

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Protocol
 from trilith.base.errors import StoreError
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable
+    from collections.abc import Collection, Iterable
     from contextlib import AbstractContextManager
 
 Buffer = bytes | bytearray | memoryview
@@ -76,6 +76,10 @@ class Location(ABC):
     def size(self, name: str) -> int:
         """Return a file's size in bytes."""
 
+    def sizes(self, names: Collection[str]) -> dict[str, int]:
+        """Return the sizes of many files by name, with few requests."""
+        return {name: self.size(name) for name in names}
+
     @abstractmethod
     def create(self, name: str, data: bytes) -> bool:
         """Create a small file exclusively. Return False if it already exists."""
@@ -90,6 +94,10 @@ class Location(ABC):
     @abstractmethod
     def list(self, folder: str = "") -> Listing:
         """List the finished files under a folder recursively, sorted by name. A missing folder is empty."""
+
+    def list_after(self, folder: str, name: str) -> Listing:
+        """List the files under a folder whose names sort after `name`. S3 does not send the others."""
+        return [info for info in self.list(folder) if info.name > name]
 
     @abstractmethod
     def list_unfinished(self) -> Listing:

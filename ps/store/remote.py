@@ -12,11 +12,12 @@ from __future__ import annotations
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
+from itertools import groupby
 from typing import TYPE_CHECKING, Any
 
 from trilith.base.errors import FileMissingError, StoreUnavailableError
 from trilith.ps.store.creation import ExclusiveCreation
-from trilith.ps.store.filesystem import BoundedFilesystem
+from trilith.ps.store.filesystem import BoundedFilesystem, http_status
 from trilith.ps.store.location import (
     UNFINISHED,
     FileInfo,
@@ -27,13 +28,18 @@ from trilith.ps.store.location import (
 )
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator
+    from collections.abc import Collection, Iterable, Iterator
 
     from trilith.ps.store.location import Buffer, FileWriter, Listing
 
 # Smaller files are uploaded in one request, and larger ones in parts of this size (at most 10,000 parts, or
 # 320 GB).
 _PART_BYTES = 32 << 20
+# A smaller file is read with one request.
+_SMALL_BYTES = 8 << 20
+# S3 bills a listing like this many requests for a size.
+_SIZES_PER_LISTING = 12
+_RANGE_NOT_SATISFIABLE = 416
 # Deleting files concurrently takes about as long as deleting one.
 _DELETERS = 16
 # Makes exclusive creation atomic in a memory:// store, which only this process sees.
@@ -51,33 +57,51 @@ class RemoteLocation(Location):
         self.url = self._remote.url
 
     def read(self, name: str) -> bytes:
-        path, fs = self._path(name), self._remote.fs
-        size = self.size(name)
-        data: bytes = self._remote.call(name, "read", lambda: fs.cat_file(path), size)
-        return data
+        path, remote = self._path(name), self._remote
+        data = remote.call(name, "read", lambda: self._range(path, 0, _SMALL_BYTES))
+        if len(data) < _SMALL_BYTES:
+            return data
+        # The timeout depends on the size. Read from the start, because the file may have been replaced.
+        return remote.call(name, "read", lambda: bytes(remote.fs.cat_file(path)), self.size(name))
 
     def read_range(self, name: str, offset: int, size: int) -> bytes:
-        path, fs = self._path(name), self._remote.fs
-        # Some stores reject a range that starts past the end of the file.
-        end = min(offset + size, self.size(name))
-        if end <= offset:
-            return b""
-        data: bytes = self._remote.call(
-            name, "read", lambda: fs.cat_file(path, start=offset, end=end), size
-        )
-        return data
+        path = self._path(name)
+        return self._remote.call(name, "read", lambda: self._range(path, offset, size), size)
 
     def size(self, name: str) -> int:
-        path, fs = self._path(name), self._remote.fs
+        path = self._path(name)
+        return self._remote.call(name, "read", lambda: self._size(path))
 
-        def look() -> int:
-            fs.invalidate_cache(path)
-            info = fs.info(path)
-            if info["type"] != "file":
-                raise FileNotFoundError(path)
-            return int(info["size"])
+    def sizes(self, names: Collection[str]) -> dict[str, int]:
+        listed: dict[str, int] = {}
+        for folder, group in groupby(sorted(names), lambda name: name.rpartition("/")[0]):
+            first, *others = group
+            if folder and len(others) >= _SIZES_PER_LISTING:
+                listed |= {info.name: info.size for info in self.list_after(folder, first)}
+        return {name: listed[name] if name in listed else self.size(name) for name in names}
 
-        return self._remote.call(name, "read", look)
+    def _size(self, path: str) -> int:
+        self._remote.fs.invalidate_cache(path)
+        info = self._remote.fs.info(path)
+        if info["type"] != "file":
+            raise FileNotFoundError(path)
+        return int(info["size"])
+
+    def _range(self, path: str, offset: int, size: int) -> bytes:
+        """Read a range, and request the file's size only if the store rejects the range."""
+        fs = self._remote.fs
+        fs.invalidate_cache(path)
+        try:
+            if size > 0:
+                return bytes(fs.cat_file(path, start=offset, end=offset + size))
+        except FileNotFoundError:
+            raise
+        # Each client has its own error for a range beyond the file's end. Other errors recur below.
+        except Exception as error:
+            if self._remote.is_s3 and http_status(error) != _RANGE_NOT_SATISFIABLE:
+                raise
+        end = min(offset + size, self._size(path))
+        return bytes(fs.cat_file(path, start=offset, end=end)) if end > offset else b""
 
     def create(self, name: str, data: bytes) -> bool:
         path, remote = self._path(name), self._remote
@@ -113,6 +137,34 @@ class RemoteLocation(Location):
 
     def list(self, folder: str = "") -> Listing:
         return [info for info in self._walk(folder) if UNFINISHED not in info.name]
+
+    def list_after(self, folder: str, name: str) -> Listing:
+        remote = self._remote
+        bucket, _, prefix = f"{remote.root}/".partition("/")
+        # S3's directory buckets cannot start a listing at a name.
+        if not remote.is_s3 or bucket.endswith("--x-s3"):
+            return super().list_after(folder, name)
+        query = {
+            "Bucket": bucket,
+            "Prefix": self._path(folder).removeprefix(f"{bucket}/") + "/",
+            "StartAfter": prefix + name,
+        }
+
+        def find() -> Listing:
+            found: Listing = []
+            while True:
+                try:
+                    page = remote.fs.call_s3("list_objects_v2", **query)
+                except FileNotFoundError:
+                    return []
+                for one in page.get("Contents", ()):
+                    found.append(FileInfo(one["Key"].removeprefix(prefix), one["Size"]))
+                if not page.get("IsTruncated"):
+                    return found
+                query["ContinuationToken"] = page["NextContinuationToken"]
+
+        listed = sorted(remote.call(folder, "listed", find), key=lambda info: info.name)
+        return [info for info in listed if info.name > name and UNFINISHED not in info.name]
 
     def list_unfinished(self) -> Listing:
         if self._remote.has_atomic_put:

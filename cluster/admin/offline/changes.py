@@ -138,7 +138,7 @@ def export(
     """
     _check_destination(source, destination)
     names = names_of(manifest)
-    sizes = {name: source.size(name) for name in names}
+    sizes = source.sizes(names)
     total, done = sum(sizes.values()), 0
     with store_lease(destination, "snapshot export", above=manifest.at.generation) as lease:  # 1
         for name in names:  # 2

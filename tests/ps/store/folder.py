@@ -48,6 +48,9 @@ class Folder:
             raise FileMissingError(self.url, name)
         return len(self.files[name])
 
+    def sizes(self, names: Iterable[str]) -> dict[str, int]:
+        return {name: self.size(name) for name in names}
+
     def write(self, name: str, parts: Iterable[bytes | memoryview]) -> None:
         self.files[name] = b"".join(parts)
 

@@ -10,7 +10,7 @@ import pytest
 from tests.ps.store.manifests import chain, make_manifest
 from trilith.base.errors import CorruptFileError, NoCheckpointError
 from trilith.ps.block.block import Cursor
-from trilith.ps.store.catalog import CheckpointCatalog
+from trilith.ps.store.catalog import CheckpointCatalog, NewestCheckpoint
 from trilith.ps.store.inventory import Inventory, names_of, newest_first
 from trilith.ps.store.manifest import (
     Manifest,
@@ -20,6 +20,7 @@ from trilith.ps.store.manifest import (
     encode_snapshot,
 )
 from trilith.ps.store.names import base_name, block_name, lease_name, manifest_name
+from trilith.ps.store.opening import open_location
 
 if TYPE_CHECKING:
     from trilith.ps.store.location import Location
@@ -266,3 +267,51 @@ def test_long_chains_are_walked_without_recursion() -> None:
     found = inventory(history).chain_without(history[0], based(2000))
     assert found is not None
     assert len(found.shards[0].blocks) == 4000
+
+
+def alone(epoch: int, generation: int = 1) -> Manifest:
+    """Return a checkpoint that needs only a base snapshot."""
+    at = Cursor(epoch, generation)
+    return dataclasses.replace(make_manifest(1), at=at, shards=(ShardChain(0, at, (), {}),))
+
+
+def test_a_poll_lists_only_the_last_manifests(tmp_path, monkeypatch) -> None:
+    location = open_location(str(tmp_path))
+    poller, listings = NewestCheckpoint(location), []
+    assert poller.poll() is None
+    put(location, *map(alone, range(1, 21)))
+    assert poller.poll().at.epoch == 20
+    list_all = location.list
+
+    def list_after(folder, name):
+        listings.append([info for info in list_all(folder) if info.name > name])
+        return listings[-1]
+
+    monkeypatch.setattr(location, "list_after", list_after)
+    monkeypatch.setattr(location, "list", None)
+    assert poller.poll().at.epoch == 20
+    put(location, alone(25))
+    assert poller.poll().at.epoch == 25
+    # The successor's first checkpoint sorts before the last one of the replaced writer.
+    put(location, alone(21, 2))
+    assert poller.poll().at == poller.poll().at == Cursor(21, 2)
+    assert list(map(len, listings)) == [8, 9, 9, 9]
+
+
+def test_a_poll_notices_damage_repair_and_a_replaced_store(tmp_path) -> None:
+    location = open_location(str(tmp_path))
+    put(location, *map(alone, range(1, 13)))
+    poller, lost = NewestCheckpoint(location), base_name(0, Cursor(12, 1))
+    assert poller.poll().at.epoch == 12
+    location.delete([lost])
+    assert poller.poll([lost]).at.epoch == poller.poll().at.epoch == 11
+    put(location, alone(12))
+    assert poller.poll().at.epoch == 12
+    location.write(manifest_name(Cursor(13, 1)), [b"damaged"])
+    assert poller.poll().at.epoch == 12
+    put(location, alone(14))
+    assert poller.poll().at.epoch == 14
+    location.delete([info.name for info in location.list()])
+    assert poller.poll() is None
+    put(location, alone(1))
+    assert poller.poll().at.epoch == 1

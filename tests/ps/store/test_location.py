@@ -277,3 +277,33 @@ def test_the_store_is_imported_without_what_it_does_not_need() -> None:
         "found = {'numba', 'ray', 'fsspec', 'numpy', 's3fs'} & set(sys.modules); sys.exit(str(found) if found else 0)"
     )
     assert subprocess.run([sys.executable, "-c", check], check=False).returncode == 0
+
+
+def test_a_listing_can_start_after_a_name(location: Location) -> None:
+    assert location.list_after("b", "") == []
+    for name in ("a", "b/1", "b/2", "b/3", "bb/4"):
+        location.write(name, [b"xy"])
+    assert location.list_after("b", "") == location.list("b")
+    assert location.list_after("b", "b/1") == location.list("b")[1:]
+
+
+def test_s3_needs_no_request_for_the_size_of_each_file(new_url, monkeypatch) -> None:
+    location, requests = open_location(new_url("s3")), []
+    sizes = {f"b/{number:02d}": number + 1 for number in range(14)}
+    for name, size in sizes.items():
+        location.write(name, [bytes(size)])
+    client = type(location._remote.fs)
+    get_kwargs = client._get_s3_method_kwargs
+
+    def counted(self, method, *args, **kwargs):
+        requests.append(method.__name__)
+        return get_kwargs(self, method, *args, **kwargs)
+
+    monkeypatch.setattr(client, "_get_s3_method_kwargs", counted)
+    assert location.sizes(sizes) == sizes
+    assert location.read("b/02") == location.read_range("b/05", 3, 9) == bytes(3)
+    assert requests == ["list_objects_v2", "head_object", "get_object", "get_object"]
+    with pytest.raises(FileMissingError, match="b/none"):
+        location.sizes([*sizes, "b/none"])
+    monkeypatch.setattr("trilith.ps.store.remote._SMALL_BYTES", 4)
+    assert location.read("b/13") == bytes(14)
