@@ -6,6 +6,7 @@ Each run draws other seeds and another order of tests. It reports what it covere
 from __future__ import annotations
 
 import argparse
+import json
 import os
 import random
 import signal
@@ -20,20 +21,19 @@ os.environ.setdefault("OPENBLAS_NUM_THREADS", "1")
 
 import psutil
 
-from tests.faults.budget import NOT_STARTED, STATE_VARIABLE, Budget
+from tests.faults.budget import STATE_VARIABLE, UNFINISHED, Budget
 from tests.simulation.sweep import sweep
 
 _SIMULATION_SHARE = 0.25
-# One test may take this share of the rest. Some would take an hour, and leave no time for the others.
-_SHARE_OF_ONE = 0.1
+# The times of the tests on this machine, by which later runs select them.
+_TIMES = Path(__file__).parents[2] / "runs" / "fault-times.json"
 _SEEDS = 1 << 32
-# How long a session may take to clean up after the budget, and to exit after its last test.
+# How long a session may take to clean up after the budget or a test's timeout, and to exit after its last test.
 _CLEANUP_S, _EXIT_S = 120.0, 10.0
 
 
 def run_session(file: Path) -> Budget:
-    """Run pytest until it ends or a test is cut short, and end all processes that it has left."""
-    by_s = Budget.load(file).by_s + _CLEANUP_S
+    """Run pytest until it ends or hangs, and end all processes that it has left."""
     session = subprocess.Popen(
         [sys.executable, "-m", "pytest", "--tb=short", "-p", "tests.faults.budget"],
         env={**os.environ, "TRILITH_FAULTS": "1", STATE_VARIABLE: str(file)},
@@ -41,7 +41,10 @@ def run_session(file: Path) -> Budget:
     )
     started: set[psutil.Process] = set()
     try:
-        while session.poll() is None and not Budget.load(file).has_ended and time.time() < by_s:
+        while session.poll() is None:
+            budget = Budget.load(file)
+            if budget.has_ended or time.time() >= max(budget.by_s, budget.timeout_s) + _CLEANUP_S:
+                break
             with suppress(psutil.NoSuchProcess):
                 started.update(psutil.Process(session.pid).children(recursive=True))
             time.sleep(1.0)
@@ -58,18 +61,17 @@ def run_session(file: Path) -> Budget:
 
 
 def run_tests(by_s: float, seed: int) -> tuple[Budget, bool]:
-    """Run sessions until a Unix time. Returns the outcomes, and whether all sessions ended normally."""
-    budget = Budget(by_s, _SHARE_OF_ONE * (by_s - time.time()), seed)
+    """Run the tests that fit before a Unix time. Return the outcomes, and whether pytest ran some to their end."""
+    seconds = json.loads(_TIMES.read_text()) if _TIMES.exists() else {}
     with tempfile.TemporaryDirectory() as folder:
-        file = Path(folder, "budget.json")
-        while True:
-            before, budget.has_ended = dict(budget.outcomes), False
-            budget.save(file)
-            budget = run_session(file)
-            if not budget.has_ended or budget.outcomes == before:
-                return budget, False
-            if time.time() >= by_s or NOT_STARTED not in budget.outcomes.values():
-                return budget, True
+        Budget(by_s, seed, seconds).save(file := Path(folder, "budget.json"))
+        budget = run_session(file)
+    _TIMES.parent.mkdir(exist_ok=True)
+    _TIMES.write_text(json.dumps(budget.seconds))
+    outcomes = set(budget.outcomes.values())
+    return budget, budget.has_ended and UNFINISHED not in outcomes and bool(
+        outcomes & {"passed", "failed"}
+    )
 
 
 def main() -> None:

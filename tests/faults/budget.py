@@ -1,6 +1,6 @@
-"""A pytest plugin that runs as many different fault tests as fit into a time budget. tests/faults/__main__.py loads it.
+"""A pytest plugin that selects the fault tests that fit into a time budget. tests/faults/__main__.py loads it.
 
-A test that is cut short may leave threads and processes behind. So the session ends there, and a new one continues.
+Each test is selected when the previous one has ended, so a wrong estimate changes only how many tests follow.
 """
 
 from __future__ import annotations
@@ -8,8 +8,6 @@ from __future__ import annotations
 import json
 import os
 import random
-import signal
-import threading
 import time
 from collections import Counter, defaultdict
 from dataclasses import asdict, dataclass, field
@@ -19,26 +17,33 @@ from typing import TYPE_CHECKING
 import pytest
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
+    from collections.abc import Iterator, Sequence
 
 STATE_VARIABLE = "TRILITH_FAULTS_STATE"
-NOT_STARTED, CUT_SHORT = "not started", "cut short"
-_COLUMNS = ("passed", "failed", "skipped", CUT_SHORT, NOT_STARTED)
+NOT_SELECTED, UNFINISHED = "unselected", "unfinished"
+_COLUMNS = ("passed", "failed", "skipped", UNFINISHED, NOT_SELECTED)
 _WHOLE = ("tests/faults/", "tests/properties/", "tests/e2e/test_guard", "tests/e2e/test_ray_up")
+# The kinds of tests, which get equal shares of the time, and the expected seconds of a test that has never run.
+_USUAL_S = {"unit": 5.0, "system": 30.0, "ray": 90.0}
+# A test with more than the default timeout is expected to take this share of it.
+_SHARE_OF_TIMEOUT = 0.2
+# A test is selected only if this multiple of its expected time is left.
+_MARGIN = 1.5
 
 
 @dataclass
 class Budget:
-    """What the sessions of one run share, through a file.
+    """The state of one run, which pytest shares with its parent through a file.
 
-    by_s: the Unix time at which the budget is used up. longest_s: how long one test may take.
-    outcomes: by the ID of each test. has_ended: whether the current session will run no more tests.
+    by_s: The Unix time at which the budget is used up. timeout_s: The Unix time at which the current test times out.
+    seconds: How long a case of each test function has taken, also in earlier runs. outcomes: By the ID of each test.
     """
 
     by_s: float
-    longest_s: float
     seed: int
+    seconds: dict[str, float] = field(default_factory=dict)
     outcomes: dict[str, str] = field(default_factory=dict)
+    timeout_s: float = 0.0
     has_ended: bool = False
 
     @classmethod
@@ -64,9 +69,59 @@ class Budget:
                     f"{file:<72}" + "".join(f"{row[name] or '.':>12}" for name in _COLUMNS)
                     for file, row in rows
                 ),
-                *(f"FAILED {name}" for name, one in self.outcomes.items() if one == "failed"),
+                *(
+                    f"{one.upper()} {name}"
+                    for name, one in self.outcomes.items()
+                    if one in ("failed", UNFINISHED)
+                ),
             ]
         )
+
+
+@dataclass(frozen=True)
+class Case:
+    """A test's ID, its kind, and its expected seconds until it has been measured."""
+
+    name: str
+    kind: str
+    assumed_s: float
+
+
+class Selection:
+    """Gives each kind of test the same time, and takes one test of each file in turn, in the seed's order."""
+
+    def __init__(
+        self, cases: Sequence[Case], seed: int, seconds: dict[str, float], budget_s: float
+    ) -> None:
+        shuffled = sorted(cases, key=lambda case: case.name)
+        random.Random(seed).shuffle(shuffled)  # noqa: S311
+        taken: Counter[str] = Counter()
+        turns = {}
+        for case in shuffled:
+            turns[case] = taken[_file(case.name)]
+            taken[_file(case.name)] += 1
+        self._left = sorted(shuffled, key=turns.__getitem__)
+        self._seconds = seconds
+        self._longest_s = budget_s / len(_USUAL_S)
+        self._spent_s = dict.fromkeys(_USUAL_S, 0.0)
+
+    def take(self, left_s: float) -> Case | None:
+        """Return the next test that fits into the time that is left, or None."""
+        most_s = min(self._longest_s, left_s / _MARGIN)
+        fitting = (
+            one
+            for one in self._left
+            if self._seconds.get(_function(one.name), one.assumed_s) <= most_s
+        )
+        case = min(fitting, key=lambda one: self._spent_s[one.kind], default=None)
+        if case is not None:
+            self._left.remove(case)
+        return case
+
+    def record(self, case: Case, took_s: float) -> None:
+        self._spent_s[case.kind] += took_s
+        function = _function(case.name)
+        self._seconds[function] = (self._seconds.get(function, took_s) + took_s) / 2
 
 
 def pytest_configure(config: pytest.Config) -> None:
@@ -74,66 +129,41 @@ def pytest_configure(config: pytest.Config) -> None:
 
 
 class _Session:
-    """Takes one test of each file in turn, in an order that the seed chooses, until the time is over."""
+    """Runs the selected tests, and saves their outcomes."""
 
     def __init__(self, file: Path) -> None:
         self._file = file
         self._budget = Budget.load(file)
-        self._is_cut = False
 
     @pytest.hookimpl(trylast=True)
     def pytest_collection_modifyitems(self, items: list[pytest.Item]) -> None:
-        chosen = sorted(filter(_is_fault_test, items), key=lambda item: item.nodeid)
-        random.Random(self._budget.seed).shuffle(chosen)  # noqa: S311
-        taken: Counter[str] = Counter()
-        turns = {}
-        for item in chosen:
-            turns[item] = taken[_file(item.nodeid)]
-            taken[_file(item.nodeid)] += 1
-        outcomes = self._budget.outcomes
-        left = [
-            one for one in chosen if outcomes.setdefault(one.nodeid, NOT_STARTED) == NOT_STARTED
-        ]
-        items[:] = sorted(left, key=turns.__getitem__)
+        items[:] = filter(_is_fault_test, items)
 
-    @pytest.hookimpl(wrapper=True)
-    def pytest_runtest_call(self, item: pytest.Item) -> Iterator[None]:
-        def cut(*_: object) -> None:
-            # Unwinding may block on the test's threads, so the session may be killed from now on.
-            self._is_cut = self._budget.has_ended = True
-            self._budget.outcomes[item.nodeid] = CUT_SHORT
-            self._budget.save(self._file)
-            raise _CutShort
-
-        left_s = max(0.0, min(self._budget.longest_s, self._budget.by_s - time.time()))
-        signal.signal(signal.SIGUSR1, cut)
-        timer = threading.Timer(
-            left_s, signal.pthread_kill, (threading.get_ident(), signal.SIGUSR1)
-        )
-        timer.start()
-        try:
-            return (yield)
-        except _CutShort:
-            pytest.skip(CUT_SHORT)
-        finally:
-            signal.signal(signal.SIGUSR1, signal.SIG_IGN)
-            timer.cancel()
+    @pytest.hookimpl(tryfirst=True)
+    def pytest_runtestloop(self, session: pytest.Session) -> bool | None:
+        if session.testsfailed or session.config.option.collectonly:
+            return None  # pytest reports the errors of the collection
+        budget, items = self._budget, {item.nodeid: item for item in session.items}
+        budget.outcomes = dict.fromkeys(items, NOT_SELECTED)
+        cases = [_case_of(item) for item in session.items]
+        selection = Selection(cases, budget.seed, budget.seconds, budget.by_s - time.time())
+        while case := selection.take(budget.by_s - (began_s := time.time())):
+            item = items[case.name]
+            budget.outcomes[case.name], budget.timeout_s = UNFINISHED, began_s + _timeout_s(item)
+            budget.save(self._file)
+            # The next test is not known yet. With the session in its place, only the session's fixtures stay.
+            item.ihook.pytest_runtest_protocol(item=item, nextitem=session)
+            selection.record(case, time.time() - began_s)
+        return True
 
     @pytest.hookimpl(wrapper=True)
     def pytest_runtest_makereport(self, item: pytest.Item) -> Iterator[pytest.TestReport]:
         report = yield
-        outcomes = self._budget.outcomes
-        if self._is_cut:  # whatever fails from now on was caused by the interruption
-            if report.failed:
-                report.outcome, report.longrepr = "skipped", (str(item.path), 0, CUT_SHORT)
-        elif report.when == "call" or not report.passed:
-            outcomes[item.nodeid] = report.outcome
+        if report.when == "call" or not report.passed:
+            self._budget.outcomes[item.nodeid] = report.outcome
             if report.failed:  # the session may not get to its summary
                 output = item.config.get_terminal_writer()
                 output.line(f"\nFAILED {item.nodeid}\n{report.longreprtext}\n{report.capstdout}")
-        self._budget.save(self._file)
-        if self._is_cut or (report.when == "teardown" and time.time() >= self._budget.by_s):
-            item.session.shouldstop = "out of time"
         return report
 
     def pytest_unconfigure(self) -> None:
@@ -141,8 +171,17 @@ class _Session:
         self._budget.save(self._file)
 
 
-class _CutShort(KeyboardInterrupt):
-    """Ends a test as Ctrl-C would, so that Hypothesis does not retry it with other examples."""
+def _case_of(item: pytest.Item) -> Case:
+    kind = next(filter(item.get_closest_marker, ("ray", "system")), "unit")
+    is_long = _timeout_s(item) > float(item.config.getini("timeout"))
+    return Case(
+        item.nodeid, kind, _SHARE_OF_TIMEOUT * _timeout_s(item) if is_long else _USUAL_S[kind]
+    )
+
+
+def _timeout_s(item: pytest.Item) -> float:
+    marker = item.get_closest_marker("timeout")
+    return float(marker.args[0] if marker else item.config.getini("timeout"))
 
 
 def _is_fault_test(item: pytest.Item) -> bool:
@@ -155,3 +194,7 @@ def _is_fault_test(item: pytest.Item) -> bool:
 
 def _file(nodeid: str) -> str:
     return nodeid.partition("::")[0]
+
+
+def _function(nodeid: str) -> str:
+    return nodeid.partition("[")[0]
