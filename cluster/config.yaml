@@ -35,7 +35,7 @@ auth:
     # Ray creates its own key pair. To use yours, set ssh_private_key here and KeyName in every node_config.
 
 # The maximum total number of nodes, excluding the head.
-max_workers: 24                                # CHANGE
+max_workers: 25                                # CHANGE
 idle_timeout_minutes: 10                       # terminate a machine that has been idle this long
 upscaling_speed: 4.0                           # a job requests all its machines at once
 
@@ -61,7 +61,7 @@ available_node_types:
     # High-memory nodes for embeddings. Each hosts one shard or standby, so a node failure loses only one of them.
     shard:
         min_workers: 0
-        max_workers: 8                         # CHANGE: shards × (1 + standbys), plus one spare
+        max_workers: 9                         # CHANGE: shards × (1 + standbys), plus one spare
         resources: {"shard": 1}
         labels: {"trilith.role": "shard"}
         node_config:

@@ -36,7 +36,7 @@ if TYPE_CHECKING:
 
 TIMEOUT_HEADER = "Timeout-Ms"
 _LONGEST_TIMEOUT_MS = 86_400_000
-# A proxy or a tunnel adds at least one of these, unless it is configured not to.
+# Most proxies add one of these. nginx adds none by default (docs/reference/http-api.md).
 _PROXY_HEADERS = ("Forwarded", "Via", "X-Forwarded-For", "X-Forwarded-Host", "X-Real-IP")
 # In-flight request bodies may total this many times the maximum message size.
 _LARGEST_AT_ONCE = 64

@@ -35,16 +35,16 @@ def end_all(
         for name in names:
             end(name)
         if clock.monotonic_s() >= until_s:
-            raise RunError(f"could not stop {', '.join(names)}; inspect them with: ray list actors")
+            raise RunError(
+                f"could not stop {', '.join(names)}; check their machines with: ray status"
+            )
         pause.wait(_POLL_S)
     last = max((one.number for one in but), default=-1)
     needed = {name for name, numbers in replica_groups(job).items() if numbers.start <= last}
     rooms = [name for name in groups_held(job) if name not in needed]
     release(job, rooms)
     if not wait_released(rooms, clock):
-        raise RunError(
-            f"resources of {job} are still reserved; inspect them with: ray list placement-groups"
-        )
+        raise RunError(f"resources of {job} are still reserved; inspect them with: ray status")
 
 
 def end_run(job: str, run: int, notify: Callable[[str], None], clock: Clock) -> None:
