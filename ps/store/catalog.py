@@ -5,7 +5,8 @@ from __future__ import annotations
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, ClassVar
+from weakref import WeakKeyDictionary
 
 from trilith.base.errors import (
     CorruptFileError,
@@ -312,12 +313,15 @@ class CheckpointCatalog:
 class NewestCheckpoint:
     """A poller of a store's newest intact checkpoint, which lists only the last manifests. Not thread-safe."""
 
+    # Each remote location's last poll, from which a new poller resumes instead of listing all files.
+    _LAST_POLLS: ClassVar[
+        WeakKeyDictionary[Location, tuple[Manifest | None, str, list[FileInfo] | None]]
+    ] = WeakKeyDictionary()
+
     def __init__(self, location: Location) -> None:
         self._catalog = CheckpointCatalog(location)
-        self._found: Manifest | None = None
-        self._after = ""
-        # The manifests after `_after` at the last poll, or None if the next poll must check all files.
-        self._listed: list[FileInfo] | None = None
+        # `_listed` holds the manifests after `_after`, or None if the next poll must check all files.
+        self._found, self._after, self._listed = self._LAST_POLLS.get(location, (None, "", None))
 
     def poll(self, damaged: Collection[str] = ()) -> Manifest | None:
         """Return the newest checkpoint that avoids the damaged files, or None. Raises StoreError.
@@ -346,6 +350,8 @@ class NewestCheckpoint:
         self._after = names[end - _OVERLAP] if end >= _OVERLAP else after
         is_settled = is_newest or not (listed or after)
         self._listed = [info for info in listed if info.name > self._after] if is_settled else None
+        if not (location := self._catalog.location).is_local:
+            self._LAST_POLLS[location] = found, self._after, self._listed
         return found
 
     def _continues(self, at: Cursor) -> bool:

@@ -315,3 +315,14 @@ def test_a_poll_notices_damage_repair_and_a_replaced_store(tmp_path) -> None:
     assert poller.poll() is None
     put(location, alone(1))
     assert poller.poll().at.epoch == 1
+
+
+def test_a_second_poller_of_a_remote_store_lists_it_once(tmp_path, monkeypatch) -> None:
+    location, listed = open_location(str(tmp_path)), []
+    monkeypatch.setattr(location, "is_local", False)
+    put(location, alone(1), alone(2))
+    NewestCheckpoint(location).poll()
+    list_all = location.list
+    monkeypatch.setattr(location, "list", lambda folder: listed.append(folder) or list_all(folder))
+    assert NewestCheckpoint(location).poll().at.epoch == 2
+    assert listed == ["commits"]
