@@ -205,6 +205,13 @@ class Shard:
         budget_rows = max(_EXPIRY_FLOOR_ROWS, _EXPIRY_ROWS_PER_FID * fids)
         self.expire(self._progress.now_s(push.event_ts_us), budget_rows)
         self.budget.after_push()
+        self._state.remove_orphans()
+
+    def forget_removals(self) -> None:
+        """Clear the lists of removed IDs. Use this only if the shard publishes no model updates."""
+        self._state.remove_orphans()
+        for table in self._tables.values():
+            table.drain_removals()
 
     def expire(self, now_s: int, budget_rows: int) -> dict[str, int]:
         """Remove expired rows, scanning at most budget_rows per table. Return the counts by table."""

@@ -122,9 +122,9 @@ class StateTables:
                 table.upsert(fids, rows, no_state, rule.last_seen_s(rows, now_s))
 
     def remove_orphans(self) -> None:
-        """Remove the per-ID state, such as ID names, of embeddings removed since the last model version."""
+        """Remove the per-ID state, such as ID names, of embeddings that were removed since the last call."""
         for name, slots in self._embeddings.items():
-            if slots and (gone := self._tables[name].removed_fids()).size:
+            if slots and (gone := self._tables[name].rows.new_removals()).size:
                 gone = np.sort(gone[~self._has_embedding(gone)])  # np.unique() would hold the GIL
                 for table in self._attached.values():
                     table.remove(gone)

@@ -26,6 +26,7 @@ class MemoryBudget:
         self.limit_bytes, self._evicts = limit_bytes, evicts
         self._row_bytes = {table: row_bytes(table.spec) for table in tables}
         self._most_rows: dict[Table, int] = {}
+        self._evicting = [table.rows for table in self._row_bytes if self._may_evict(table)]
 
     @property
     def fill(self) -> float:
@@ -41,6 +42,8 @@ class MemoryBudget:
 
     def before_push(self) -> None:
         """Decide which tables refuse the new IDs of the next push."""
+        for rows in self._evicting:
+            rows.next_epoch()
         if self.limit_bytes and not self._most_rows and self.fill >= 1:
             for table, size in self._row_bytes.items():
                 # Names come and go with their embeddings.

@@ -24,6 +24,7 @@ _WORD_BYTES = 4
 _FIRST_REMOVALS = 1024
 # last_seen_s is an unsigned 32-bit integer, so the clock saturates instead of wrapping.
 _LAST_SECOND = (1 << 32) - 1
+_ONE, _LAST_EPOCH = np.uint32(1), int(layout.FREE_EPOCH) - 1
 # The rows sampled per eviction, so that evicted rows are among the oldest 6 %.
 _SAMPLED = 16
 # Admission arrays that give every slot the probability 0.
@@ -53,13 +54,14 @@ class TableRows:
     """The row storage and hash index behind a Table.
 
     arrays: The table's memory. The tuple is replaced at every model version, so do not cache it.
-    reading: A stable view of the arrays for lookups. epoch: The number of the model version in progress.
+    reading: A stable view of the arrays for lookups. epoch: The stamp of changed rows (next_epoch()).
     removed: The feature IDs removed since the last model version, followed by spare capacity.
     recent: The cache of row numbers for per-example training (ps.kernels.example_rows), once that has begun.
     is_closed: Whether training refuses new IDs (ps.table.budget).
     """
 
     __slots__ = (
+        "_reported",
         "arrays",
         "capacity_rows",
         "epoch",
@@ -87,6 +89,7 @@ class TableRows:
         self.epoch = np.uint32(1)
         self.recent: U64 | None = None
         self.is_closed = False
+        self._reported = 0
 
     def __len__(self) -> int:
         return self.arrays.counters.item(index.LIVE)
@@ -138,6 +141,18 @@ class TableRows:
 
     def set_clock(self, now_s: int) -> None:
         self.arrays.counters[index.CLOCK_S] = min(max(now_s, 0), _LAST_SECOND)
+
+    def next_epoch(self) -> None:
+        """Stamp later changes with a higher number, at each model version and before a push that may evict.
+
+        The stamps order rows with equal event times. Extra calls between pushes do not change that order.
+        """
+        if self.epoch == _LAST_EPOCH:
+            at = self.layout
+            stamps = self.arrays.meta[at.epoch_at : self.used * at.stride : at.stride]
+            stamps[stamps != layout.FREE_EPOCH] >>= 1
+            self.epoch = np.uint32(_LAST_EPOCH >> 1)
+        self.epoch += _ONE
 
     def contains(self, fids: U64, clock_s: int) -> Bool:
         """Return a mask of the feature IDs that have an unexpired row at clock_s."""
@@ -209,9 +224,11 @@ class TableRows:
             max(self.used // (_SAMPLED * count), 1),
         )
         rows = np.arange(hash((counters.item(index.EVICTED), len(self))) % step, self.used, step)
-        rows = rows[self.arrays.meta[rows * at.stride + at.epoch_at] != layout.FREE_EPOCH]
+        meta = self.arrays.meta
+        rows = rows[meta[rows * at.stride + at.epoch_at] != layout.FREE_EPOCH]
+        stamps, seen_s = (meta[rows * at.stride + word] for word in (at.epoch_at, at.last_seen_at))
         # The sort is stable, so that all CPUs choose the same rows.
-        oldest = self.arrays.meta[rows * at.stride + at.last_seen_at].argsort(kind="stable")[:count]
+        oldest = np.lexsort((stamps, seen_s))[:count]
         counters[index.EVICTED] += self.remove(self.arrays.keys[rows[oldest] * (at.stride // 2)])
 
     def most_removals(self, missing: Int) -> int:
@@ -229,10 +246,15 @@ class TableRows:
         """Return a copy of the feature IDs removed since the last model version."""
         return self.removed[: int(self.arrays.counters[index.REMOVED])].copy()
 
+    def new_removals(self) -> U64:
+        """Return the part of removed_fids() that no earlier call has returned."""
+        begin, self._reported = self._reported, self.arrays.counters.item(index.REMOVED)
+        return self.removed[begin : self._reported].copy()
+
     def drain_removals(self) -> U64:
         """Return the feature IDs removed since the last model version, and clear that list."""
         drained = self.removed_fids()
-        self.arrays.counters[index.REMOVED] = 0
+        self.arrays.counters[index.REMOVED] = self._reported = 0
         self.removed = np.empty(_FIRST_REMOVALS, dtype=np.uint64)
         return drained
 

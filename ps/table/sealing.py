@@ -52,7 +52,7 @@ class Sealing:
         rows.arrays = with_room(rows.arrays, self._changed_rows(), rows.layout, self._memory)
         self._removed = rows.drain_removals()
         cut.freeze(rows.arrays)
-        rows.epoch += np.uint32(1)
+        rows.next_epoch()
 
     @property
     def pending_rows(self) -> int:
@@ -86,7 +86,7 @@ class Sealing:
         rows = self._rows
         rows.drain_removals()
         rows.arrays.touched[: _words_of(rows.used)] = 0
-        rows.epoch += np.uint32(1)
+        rows.next_epoch()
 
 
 def export(rows: TableRows, *, with_overdue: bool) -> TableDelta:

@@ -71,5 +71,6 @@ class ExampleStepper:
         if self._removals:
             arguments[_AT["removed"]] = rows.room_for_removals(self._removals)
         arguments[_AT["salt"]], arguments[_AT["policies"]] = salt, rows.training_policies()
+        arguments[_AT["epoch"]] = rows.epoch
         self._kernel(*arguments)
         return float(self._prediction[0])

@@ -101,3 +101,33 @@ def test_a_table_can_fill_its_machine_unless_addresses_are_scarce(monkeypatch):
     assert ServingTable(ROWS, 0).capacity_rows == 2**32 - 3
     monkeypatch.setattr(memory, "mapped_bytes", lambda: 1 << 46)
     assert memory.reserved_rows(ROWS) == 1 << 28
+
+
+def train_in_one_second(shard, seal_every=None):
+    """Push ten new IDs in each step, and the first ten IDs in every 20th step. Return the table."""
+    for step in range(600):
+        fids = np.append(HOT if step % 20 == 0 else HOT[:0], HOT + np.uint64(10 * step + 10))
+        shard.push(Push((Span("p", step, step + 1),), 10**6, rows={"rows": gradients(fids)}))
+        if seal_every and step % seal_every == 0:
+            shard.seal(0)
+    return shard.table("rows")
+
+
+@pytest.mark.parametrize("spec", [ShardSpec("m", (ROWS,), memory_bytes=32_000, evicts=True)])
+def test_eviction_keeps_the_ids_in_use_if_all_event_times_are_equal(spec):
+    shard, sealed = Shard(spec), Shard(spec)
+    table = train_in_one_second(shard)
+    assert len(table) == 1_000
+    assert (table.pull(HOT) == 30).all()
+    train_in_one_second(sealed, seal_every=7)
+    assert sealed.digest() == shard.digest()
+
+
+def test_changes_are_tracked_when_the_stamps_of_rows_run_out():
+    spec = replace(SPEC, evicts=True)
+    shard, standby = Shard(spec), Shard(spec)
+    shard.table("rows").rows.epoch = np.uint32(2**32 - 130)
+    for end in range(110, 150, 3):
+        standby.apply(train(shard, range(end)).seal(0))
+        assert standby.digest() == shard.digest()
+    assert shard.digest() == train(Shard(spec), range(end)).digest()

@@ -139,3 +139,15 @@ def test_names_of_ids_without_a_row_are_not_kept() -> None:
     names = encoded(np.array([1 << 48 | 5], dtype=np.uint64), ["x" * 100])
     assert shard.push(Push((Span("p", 0, 1),), 0, state=names)).applied
     assert named(shard) == {}
+
+
+def test_names_are_evicted_with_their_rows_although_no_version_is_published() -> None:
+    shard = Shard(replace(SPEC, memory_bytes=1_000_000, evicts=True))
+    for offset in range(100):
+        pushed(shard, offset, list(range(10 * offset, 10 * offset + 10)), 0)
+        assert named(shard).keys() == rows_of(shard, 1)
+        if offset % 7 == 0:
+            shard.forget_removals()
+            assert shard.table("rows").removed_fids().size == 0
+    assert shard.table("rows").stats().rows_evicted > 1_000
+    assert shard.budget.fill < 1.2

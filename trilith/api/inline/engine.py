@@ -148,8 +148,14 @@ class InlineEngine:
         stream.assignment = Assignment(0, tuple(source.partitions()), {})
         self._reading = _Reading(source, passes, between_batches, checks_first)
         self.ledger.forget_unusable()
+
+        def after_batch() -> None:
+            for shard in self.shards:
+                shard.forget_removals()
+            between_batches()
+
         try:
-            self._loop.learn(stream, stream.take_up(self.shards, []), between_batches)
+            self._loop.learn(stream, stream.take_up(self.shards, []), after_batch)
             if self._waiting is not None:
                 for name in source.partitions():  # all their labels have arrived
                     shutil.rmtree(self._waiting.of(name), ignore_errors=True)
