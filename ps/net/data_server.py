@@ -12,7 +12,7 @@ from trilith.base.allocator import keep_freed_memory
 from trilith.base.contexts import Running
 from trilith.base.errors import SpecError
 from trilith.base.rpc.addresses import join_host_port
-from trilith.base.rpc.listening import max_connections, why_unavailable
+from trilith.base.rpc.listening import allow_more_files, max_connections, why_unavailable
 from trilith.base.rpc.tls import server_credentials
 from trilith.ps.net.connection import SERVER_OPTIONS
 from trilith.ps.net.service import DataService
@@ -21,8 +21,9 @@ if TYPE_CHECKING:
     from trilith.base.rpc.tls import Tls
     from trilith.ps.net.data import ShardData
 
-# A worker's streams occupy up to two threads, and a waiting reader one. Threads start on demand.
-_MOST_THREADS = 1_024
+# Each of a job's up to 1,024 workers occupies three threads: two streams and a wait for the other workers.
+# So does a replaced worker that still runs. The rest is for readers and short calls. Threads start on demand.
+_MOST_THREADS = 8_192
 
 # How long stop() waits for in-flight calls.
 _GRACE_S = 0.5
@@ -46,6 +47,7 @@ class ShardDataServer(Running):
                 "the data service's token must be non-empty printable ASCII, because it is sent in a "
                 "header"
             )
+        allow_more_files()  # each worker has its own connection
         self._tls = tls
         self._host = host
         self._requested_port = port

@@ -1,0 +1,30 @@
+"""A shard's server has capacity for the largest job."""
+
+import resource
+
+from tests.ps.net.served import ConcurrentShard, serve
+from tests.ps.shards import make
+from trilith.job.schema.operator_sections import MAX_REPLICAS, MAX_WORKERS
+from trilith.ps.net import data_server
+
+
+def test_the_most_workers_and_replicas_leave_threads_and_connections_free(monkeypatch):
+    limits, made = [1_024, 1 << 20], {}
+
+    def set_limit(_, wanted):
+        limits[:] = wanted
+
+    class Server:
+        def __init__(self, threads, options):
+            made.update(options, threads=threads._max_workers)
+
+        def add_generic_rpc_handlers(self, _):
+            pass
+
+    monkeypatch.setattr(resource, "getrlimit", lambda _: tuple(limits))
+    monkeypatch.setattr(resource, "setrlimit", set_limit)
+    monkeypatch.setattr(data_server.grpc, "server", Server)
+    serve(ConcurrentShard(make()))
+    # A replaced process may run as long as its replacement.
+    assert made["threads"] > 2 * (3 * MAX_WORKERS + 2 * MAX_REPLICAS)
+    assert made["grpc.max_allowed_incoming_connections"] > 2 * (MAX_WORKERS + MAX_REPLICAS)
