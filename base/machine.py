@@ -73,14 +73,17 @@ def _memory_limits(root: Path) -> Iterator[tuple[int, int]]:
     if total := machine.get("MemTotal:", 0):
         yield machine.get("MemAvailable:", total) << 10, total << 10
     for group in _groups(root, "memory"):
-        limit = _words(group / "memory.max") or _words(group / "memory.limit_in_bytes")
+        of_group = _metrics(group / "memory.stat")
+        # Above memory.high, a process is throttled. The hierarchical limit includes invisible parents.
+        files = ("memory.max", "memory.high", "memory.limit_in_bytes")
+        limits = [int(word) for file in files for word in _words(group / file) if word.isdecimal()]
+        limits.append(of_group.get("hierarchical_memory_limit", 0))
+        limit = min(filter(None, limits), default=0)
         used = _words(group / "memory.current") or _words(group / "memory.usage_in_bytes")
         # cgroup v1 reports "unlimited" as a number larger than any machine's memory.
-        if not (used and limit and limit[0].isdecimal() and 0 < int(limit[0]) < total << 10):
-            continue
-        of_group = _metrics(group / "memory.stat")
-        cached = of_group.get("total_inactive_file", of_group.get("inactive_file", 0))
-        yield int(limit[0]) - int(used[0]) + cached, int(limit[0])
+        if used and 0 < limit < total << 10:
+            cached = of_group.get("total_inactive_file", of_group.get("inactive_file", 0))
+            yield limit - int(used[0]) + cached, limit
 
 
 def thread_names(root: Path = _ROOT) -> dict[int, str]:

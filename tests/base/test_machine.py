@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from trilith.base.machine import available_cpus, free_memory_share, thread_names
+from trilith.base.machine import available_cpus, free_memory_share, memory_limit_bytes, thread_names
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -135,3 +135,25 @@ def test_a_thread_that_ends_while_all_are_listed_is_left_out(tmp_path) -> None:
         (tmp_path / "proc/self/task" / thread).mkdir(parents=True)
     (tmp_path / "proc/self/task/8/comm").write_text("prefetch\n")
     assert thread_names(tmp_path) == {8: "prefetch"}
+
+
+@pytest.mark.parametrize(
+    ("groups", "files"),
+    [
+        (V2, {"pod/job/memory.max": "max", "pod/job/memory.high": 4 * GIB}),
+        (V2, {"pod/job/memory.max": 4 * GIB, "pod/job/memory.high": 6 * GIB}),
+        (V2, {"pod/job/memory.max": 6 * GIB, "pod/memory.high": 4 * GIB}),
+        (
+            V1,
+            {
+                "memory/memory.limit_in_bytes": 2**63 - 4096,
+                "memory/memory.stat": f"hierarchical_memory_limit {4 * GIB}",
+            },
+        ),
+    ],
+)
+def test_the_lowest_memory_limit_of_any_kind_applies(tmp_path: Path, groups, files) -> None:
+    used = ("pod/job/memory.current", "pod/memory.current", "memory/memory.usage_in_bytes")
+    files = dict.fromkeys(used, 3 * GIB) | files
+    root = machine(tmp_path, groups | {f"sys/fs/cgroup/{k}": f"{v}\n" for k, v in files.items()})
+    assert (memory_limit_bytes(root), free_memory_share(root)) == (4 * GIB, 0.25)
