@@ -162,6 +162,7 @@ class RunningJob:
         window = metrics_of(stream, plan.train.metrics).latest_window() if is_off else None
         return JobSnapshot(
             status=status,
+            is_resumed=self._examples_before > 0,
             wanted=DesiredProcesses(
                 job.shards, len(job.fleet.instances(0)) - 1, job.fleet.workers, job.fleet.replicas
             ),

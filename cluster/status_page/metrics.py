@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from itertools import chain
 from typing import TYPE_CHECKING, get_args
 
 from prometheus_client.core import (
@@ -13,6 +14,7 @@ from prometheus_client.core import (
 from trilith.cluster.coordinator.reports import CATCHING_UP, LEVELS, TrainerState
 from trilith.cluster.loop_figures import source_counts
 from trilith.cluster.status_page.health import problems_of
+from trilith.cluster.status_page.rising_counters import RisingCounters
 from trilith.cluster.worker_skew import WorkerSkew
 from trilith.serving.server.request_counts import LATENCY_BUCKETS_S
 
@@ -41,6 +43,7 @@ class JobMetrics:
 
     def __init__(self, take: Callable[[], JobSnapshot]) -> None:
         self._take = take
+        self._counters = RisingCounters()
 
     def describe(self) -> tuple[()]:
         """Return no descriptors, which stops prometheus_client from calling collect() at registration."""
@@ -49,15 +52,13 @@ class JobMetrics:
     def collect(self) -> Iterator[Metric]:
         job = self._take()
         yield from _job(job)
-        yield from _loop(job.status.metrics)
-        yield from _training(job)
-        yield from _shards(job)
-        yield from _tables(job.tables)
+        saved = (_loop(job.status.metrics), _training(job), _shards(job), _tables(job.tables))
+        for family in chain(*saved, _joining(job)):
+            yield self._counters.of(family, job)
         yield from _serving(job)
         yield from _models(job.status.models)
         yield from _store(job)
         yield from _guard(job)
-        yield from _joining(job)
 
 
 def _gauge(name: str, text: str, samples: Iterable[_Sample], labels: Sequence[str] = ()) -> Metric:

@@ -61,3 +61,4 @@ class JobSnapshot:
     underperformance: Underperformance | None = None
     loop_problem: LoopProblem | None = None
     evicts: bool = False  # if so, full shards are intended
+    is_resumed: bool = False  # if so, the counts include earlier runs

@@ -1,0 +1,52 @@
+"""Convert counts that are restored from checkpoints to Prometheus counters, which may only fall to zero."""
+
+from __future__ import annotations
+
+import threading
+from typing import TYPE_CHECKING, NamedTuple
+
+if TYPE_CHECKING:
+    from prometheus_client import Metric
+
+    from trilith.cluster.status_page.snapshot import JobSnapshot
+
+
+class _Series(NamedTuple):
+    """The last reading of a count, and the exported value. `generation` is None if it was not restored yet."""
+
+    count: float
+    exported: float
+    generation: int | None
+
+
+class RisingCounters:
+    """The work done since this process started, as the sum of each count's increases. Thread-safe."""
+
+    def __init__(self) -> None:
+        self._lock = threading.Lock()
+        self._series: dict[tuple[str, ...], _Series] = {}
+
+    def of(self, family: Metric, job: JobSnapshot) -> Metric:
+        """Replace the values of a counter family, and return it. Other families do not change."""
+        if family.type == "counter":
+            with self._lock:
+                family.samples = [
+                    one._replace(value=self._read((one.name, *one.labels.values()), one.value, job))
+                    for one in family.samples
+                ]
+        return family
+
+    def _read(self, key: tuple[str, ...], count: float, job: JobSnapshot) -> float:
+        status, last = job.status, self._series.get(key)
+        if last is None:
+            exported = 0.0 if job.is_resumed else count
+        elif count == 0 < last.count:
+            return last.exported  # the process is being restored
+        elif last.generation is None or (last.count and last.generation != status.generation):
+            exported = last.exported  # a restore can also move a count forward
+        else:
+            exported = last.exported + max(count - last.count, 0)
+        is_restoring = job.is_resumed and status.phase == "starting"
+        generation = None if is_restoring else status.generation
+        self._series[key] = _Series(count, exported, generation)
+        return exported

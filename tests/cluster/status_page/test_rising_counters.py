@@ -1,0 +1,36 @@
+"""Prometheus counters show the work of one process, whatever checkpoints it restores."""
+
+from dataclasses import replace
+
+import pytest
+
+from tests.cluster.status_page.synthetic import half_an_hour
+from trilith.cluster.status_page.metrics import JobMetrics
+
+T = "training"
+
+
+@pytest.mark.parametrize(
+    ("is_resumed", "readings", "exported"),
+    [
+        (False, [("starting", 0, 0), (T, 1, 50), (T, 1, 90)], [0, 50, 90]),
+        # A restore of an earlier checkpoint, and then of a later one.
+        (False, [(T, 1, 90), (T, 1, 40), (T, 1, 45), (T, 2, 90), (T, 2, 92)], [90, 90, 95, 95, 97]),
+        (False, [(T, 1, 90), ("failing over", 1, 0), (T, 1, 93)], [90, 90, 93]),
+        (True, [(T, 2, 900), (T, 2, 910)], [0, 10]),
+        (True, [("starting", 2, 0), (T, 2, 900), (T, 2, 910)], [0, 0, 10]),
+    ],
+)
+def test_counters_rise_only_by_new_work(is_resumed, readings, exported):
+    first, found = half_an_hour()[0], []
+    metrics = JobMetrics(lambda: job)
+    for state, generation, count in readings:
+        shards = [replace(one, pushes_applied=count) for one in first.status.shards]
+        status = replace(
+            first.status, state=state, generation=generation, examples=count, shards=shards
+        )
+        job = replace(first, status=status, late=count, is_resumed=is_resumed)
+        samples = {family.name: family.samples for family in metrics.collect()}
+        names = ("training_examples", "training_late", "shard_pushes")
+        found.append({samples[f"trilith_{name}"][0].value for name in names})
+    assert found == [{value} for value in exported]
