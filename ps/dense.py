@@ -10,7 +10,7 @@ import numpy as np
 import xxhash
 
 from trilith.base.errors import ShapeError, SpecError
-from trilith.ps.block.block import DenseDelta
+from trilith.ps.block.block import DenseDelta, check_indexes
 from trilith.ps.dense_slices import slice_of
 from trilith.ps.gradients import check_push
 from trilith.ps.initializers import Initializer
@@ -95,7 +95,7 @@ class _OpenStep:
 class _Variable:
     """A variable's weights, followed by its optimizer state, in one flat array."""
 
-    __slots__ = ("example_hyper", "hyper", "moved", "spec", "step", "words")
+    __slots__ = ("example_hyper", "hyper", "moved", "sealed", "spec", "step", "words")
 
     def __init__(self, spec: DenseSpec, seed: int) -> None:
         self.spec = spec
@@ -107,6 +107,8 @@ class _Variable:
         self.step: _OpenStep | None = None
         # The first block must give readers the initial value of every variable.
         self.moved = True
+        # The optimizer state that every reader has, if the next block may omit its unchanged elements.
+        self.sealed: F32 | None = None
         initializer = (
             Initializer() if spec.init_scale is None else Initializer("uniform", spec.init_scale)
         )
@@ -149,6 +151,19 @@ class _Variable:
 
     def delta(self) -> DenseDelta:
         return DenseDelta(weights=self.weights.copy(), state=self.state.copy())
+
+    def seal(self) -> DenseDelta:
+        """Return the variable's value. Of a state that buffers samples, return only the changes if they are few."""
+        delta, before = self.delta(), self.sealed
+        self.moved = False
+        if isinstance(self.spec.optimizer, SampleMerger):
+            self.sealed = delta.state
+        if before is None:
+            return delta
+        changed = np.flatnonzero(delta.state.view(np.uint32) != before.view(np.uint32))
+        if 2 * changed.size >= before.size:
+            return delta
+        return DenseDelta(delta.weights, delta.state[changed], changed.astype(np.uint32))
 
 
 def _new_variable(spec: DenseSpec, seed: int) -> _Variable:
@@ -243,18 +258,19 @@ class DenseStore:
 
     def seal(self) -> dict[str, DenseDelta]:
         """Return copies of the variables that changed since the previous call, and reset change tracking."""
-        moved = {name: v.delta() for name, v in self._variables.items() if v.moved}
-        for variable in self._variables.values():
-            variable.moved = False
-        return moved
+        return {name: v.seal() for name, v in self._variables.items() if v.moved}
 
     def mark_all(self) -> None:
         """Mark every variable as changed."""
         for variable in self._variables.values():
-            variable.moved = True
+            variable.moved, variable.sealed = True, None
 
     def export(self) -> dict[str, DenseDelta]:
         """Return copies of all variables and their optimizer state, without resetting change tracking."""
+        for variable in self._variables.values():
+            if variable.moved:
+                # The reader of this copy is between two versions, so their difference does not update it.
+                variable.sealed = None
         return {name: variable.delta() for name, variable in self._variables.items()}
 
     def restore(self, deltas: Mapping[str, DenseDelta]) -> None:
@@ -267,14 +283,16 @@ class DenseStore:
         for name, delta in deltas.items():
             variable = self._variables[name]
             variable.words[: variable.spec.size] = delta.weights.reshape(-1)
-            variable.words[variable.spec.size :] = delta.state
-            variable.moved, variable.step = False, None
+            variable.state[slice(None) if delta.indexes is None else delta.indexes] = delta.state
+            variable.moved, variable.step, variable.sealed = False, None, None
 
     def check_restore(self, deltas: Mapping[str, DenseDelta]) -> None:
         """Raise ShapeError if restore() cannot load these variables."""
         for name, delta in deltas.items():
             variable = self._known(name)
-            found = (delta.weights.shape, delta.state.shape)
+            check_indexes(name, delta, variable.state.size)
+            state = delta.state if delta.indexes is None else variable.state
+            found = (delta.weights.shape, state.shape)
             expected = (variable.spec.shape, variable.state.shape)
             if found != expected:
                 raise ShapeError(

@@ -5,6 +5,8 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, NamedTuple
 
+from trilith.base.errors import ShapeError
+
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
@@ -41,10 +43,22 @@ class TableDelta:
 
 @dataclass(frozen=True, slots=True)
 class DenseDelta:
-    """The full value of a changed dense variable: weights, float32[shape], and optimizer state, float32[k]."""
+    """The value of a changed dense variable: weights, float32[shape], and optimizer state, float32[k].
+
+    indexes: If set, uint32[k], the positions of `state` in the whole state, whose other elements are unchanged.
+    """
 
     weights: F32
     state: F32
+    indexes: U32 | None = None
+
+
+def check_indexes(name: str, delta: DenseDelta, state_size: int) -> None:
+    """Raise ShapeError if a partial optimizer state does not fit a whole state of this size."""
+    if delta.indexes is not None and (delta.indexes >= state_size).any():
+        raise ShapeError(
+            f"an update of dense variable {name!r} does not fit its optimizer state of {state_size} values"
+        )
 
 
 @dataclass(frozen=True, slots=True)

@@ -1,6 +1,6 @@
 """Serialize model updates (blocks) as a msgpack header, raw little-endian arrays and a checksum.
 
-    magic 4 | version u16 | 0 u16 | header bytes u32 | body bytes u64 | header | body | xxh3-128
+    magic 4 | version u16 | flags u16 | header bytes u32 | body bytes u64 | header | body | xxh3-128
 
 The header gives the number and width of the rows, and the version fixes the dtypes and array order. Arrays
 are aligned to 8 bytes. Equal blocks serialize to equal bytes. Decoding uses no pickle, and verifies the
@@ -37,6 +37,8 @@ VERSION = 2
 PIECE_BYTES = 16 << 20
 
 _PRELUDE = struct.Struct("<4sHHIQ")
+# The flag of a block with a partial optimizer state. Releases that cannot read it reject every flag.
+_PARTIAL = 1
 _CHECKSUM_BYTES = 16
 _ALIGNMENT = 8
 _U64 = np.dtype("<u8")
@@ -65,7 +67,7 @@ def encoded_parts(block: Block) -> Iterator[bytes | memoryview]:
     checksum = xxhash.xxh3_128()
     head = b"".join(
         (
-            _PRELUDE.pack(MAGIC, VERSION, 0, len(header), body_bytes),
+            _PRELUDE.pack(MAGIC, VERSION, _flags(block), len(header), body_bytes),
             header,
             padding(_PRELUDE.size + len(header)),
         )
@@ -80,6 +82,10 @@ def encoded_parts(block: Block) -> Iterator[bytes | memoryview]:
     yield checksum.digest()
 
 
+def _flags(block: Block) -> int:
+    return _PARTIAL if any(one.indexes is not None for one in block.dense.values()) else 0
+
+
 def _header_and_arrays(block: Block) -> tuple[bytes, list[npt.NDArray[Any]]]:
     arrays: list[npt.NDArray[Any]] = []
     tables = []
@@ -92,10 +98,13 @@ def _header_and_arrays(block: Block) -> tuple[bytes, list[npt.NDArray[Any]]]:
             _little(delta.state, _F32),
             _little(delta.removed, _U64),
         ]
-    dense = []
+    dense, flags = [], _flags(block)
     for name, variable in sorted(block.dense.items()):
-        dense.append([name, list(variable.weights.shape), variable.state.size])
+        entry = [name, list(variable.weights.shape), variable.state.size]
+        dense.append([*entry, variable.indexes is not None] if flags else entry)
         arrays += [_little(variable.weights, _F32), _little(variable.state, _F32)]
+        if variable.indexes is not None:
+            arrays.append(_little(variable.indexes, _U32))
     filters = []
     for name, change in sorted(block.filters.items()):
         filters.append(
@@ -157,10 +166,10 @@ def decode_in_pieces(read: Read, size: int) -> tuple[Block, Pieces]:
 
 
 def _decoded(read: Read, size: int, skipped: list[Iterator[TableDelta]] | None) -> Block:
-    header, body_at = _verified(read, size)
+    header, body_at, flags = _verified(read, size)
     body = _Body(read, body_at, size - _CHECKSUM_BYTES - body_at, skipped)
     try:
-        return _read_block(_unpacked(header), body)
+        return _read_block(_unpacked(header), body, flags)
     except CorruptFileError as error:
         raise _malformed(error.fault) from error
 
@@ -219,17 +228,17 @@ def checksums(read: Read, size: int) -> tuple[bytes, bytes]:
     return checksum.digest(), bytes(read(end, _CHECKSUM_BYTES))
 
 
-def _verified(read: Read, size: int) -> tuple[bytes | memoryview, int]:
-    """Verify the magic number, version, length and checksum, and return the header and the body's offset."""
+def _verified(read: Read, size: int) -> tuple[bytes | memoryview, int, int]:
+    """Verify the magic number, version, length and checksum. Return the header, body offset and flags."""
     if size < _PRELUDE.size + _CHECKSUM_BYTES:
         raise CorruptBlockError(f"block is truncated: it has only {size} bytes")
-    magic, version, reserved, header_bytes, body_bytes = _PRELUDE.unpack(read(0, _PRELUDE.size))
+    magic, version, flags, header_bytes, body_bytes = _PRELUDE.unpack(read(0, _PRELUDE.size))
     if magic != MAGIC:
         raise CorruptBlockError(f"block begins with {magic!r}, expected {MAGIC!r}")
-    if version != VERSION or reserved != 0:
+    if version != VERSION or flags not in (0, _PARTIAL):
         raise ForeignBlockError(
-            f"block has format version {version} (flags {reserved}), but this release reads version "
-            f"{VERSION} (flags 0); use the release that wrote it"
+            f"block has format version {version} (flags {flags}), but this release reads version "
+            f"{VERSION} (flags 0 or {_PARTIAL}); use the release that wrote it"
         )
     body_at = padded(_PRELUDE.size + header_bytes)
     expected = body_at + body_bytes + _CHECKSUM_BYTES
@@ -240,7 +249,7 @@ def _verified(read: Read, size: int) -> tuple[bytes | memoryview, int]:
         raise CorruptBlockError(
             f"block of {size} bytes has checksum {found.hex()}, expected {said.hex()}"
         )
-    return read(_PRELUDE.size, header_bytes), body_at
+    return read(_PRELUDE.size, header_bytes), body_at, flags
 
 
 def _unpacked(header: bytes | memoryview) -> Fields:
@@ -251,7 +260,7 @@ def _unpacked(header: bytes | memoryview) -> Fields:
     return Fields("block", fields, "header", 17)
 
 
-def _read_block(header: Fields, body: _Body) -> Block:
+def _read_block(header: Fields, body: _Body, flags: int) -> Block:
     block = Block(
         model=header.text(),
         shard=header.integer(),
@@ -263,7 +272,10 @@ def _read_block(header: Fields, body: _Body) -> Block:
         ingest_us=header.optional_time_us(),
         positions=header.numbers_by_name("positions"),
         tables={name: _read_table(entry, body) for name, entry in header.named("tables", 5)},
-        dense={name: _read_dense(entry, body) for name, entry in header.named("dense", 3)},
+        dense={
+            name: _read_dense(entry, body, flags)
+            for name, entry in header.named("dense", 4 if flags else 3)
+        },
         filters={name: _read_filter(entry, body) for name, entry in header.named("filters", 8)},
         after=header.optional_cursor(),
         owners=header.numbers_by_name("owners"),
@@ -301,14 +313,13 @@ def _read_table(entry: Fields, body: _Body) -> TableDelta:
     return piece(0, 0, gone(0, 0))
 
 
-def _read_dense(entry: Fields, body: _Body) -> DenseDelta:
+def _read_dense(entry: Fields, body: _Body, flags: int) -> DenseDelta:
     extents = entry.inner("shape")
     shape = [extents.integer(least=1) for _ in range(extents.length)]
     if len(shape) > _MAX_RANK:
         raise _malformed(f"a dense variable has too many dimensions ({len(shape)})")
-    return DenseDelta(
-        weights=body.array(_F32, *shape), state=body.array(_F32, entry.integer(most=_MAX_ROWS))
-    )
+    weights, state = body.array(_F32, *shape), body.array(_F32, n := entry.integer(most=_MAX_ROWS))
+    return DenseDelta(weights, state, body.array(_U32, n) if flags and entry.flag() else None)
 
 
 def _read_filter(entry: Fields, body: _Body) -> FilterDelta:

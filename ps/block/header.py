@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 import numpy as np
 
 from trilith.base.errors import BlockGapError, ForeignBlockError, SpecError
-from trilith.ps.block.block import Block
+from trilith.ps.block.block import Block, DenseDelta, check_indexes
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
@@ -149,10 +149,30 @@ def fold(before: Block | None, block: Block, *, at: Cursor | None = None) -> Blo
         after=None if before.base else before.follows,
         ingest_us=min((us for us in read_us if us is not None), default=None),
         tables={},
-        dense={**before.dense, **block.dense},
+        dense={**before.dense, **dense_after(before.dense, block.dense)},
         filters=filters,
         counters={**before.counters, **block.counters},
     )
+
+
+def dense_after(
+    before: Mapping[str, DenseDelta], changes: Mapping[str, DenseDelta]
+) -> dict[str, DenseDelta]:
+    """Return changed dense variables, with partial states merged into the earlier ones. Raises ShapeError."""
+    merged = dict(changes)
+    for name, new in changes.items():
+        old = before.get(name)
+        if new.indexes is None or old is None:
+            continue
+        if old.indexes is None:
+            check_indexes(name, new, old.state.size)
+            state = old.state.copy()
+            state[new.indexes] = new.state
+            merged[name] = DenseDelta(new.weights, state)
+        else:
+            indexes, at = np.unique(np.append(new.indexes, old.indexes), return_index=True)
+            merged[name] = DenseDelta(new.weights, np.append(new.state, old.state)[at], indexes)
+    return merged
 
 
 def as_base(folded: Block) -> Block:

@@ -35,6 +35,7 @@ def payload_bytes(block: Block) -> int:
             total += array.nbytes
     for variable in block.dense.values():
         total += variable.weights.nbytes + variable.state.nbytes
+        total += 0 if variable.indexes is None else variable.indexes.nbytes
     for change in block.filters.values():
         total += change.lines.nbytes + change.cells.nbytes
     return total

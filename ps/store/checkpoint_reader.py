@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 
 from trilith.base.errors import CorruptFileError, ShapeError
 from trilith.ps.block.block import TableDelta
-from trilith.ps.block.header import fold_onto_base
+from trilith.ps.block.header import dense_after, fold_onto_base
 from trilith.ps.dense_slices import join_deltas
 from trilith.ps.store.base_reader import BaseReader
 from trilith.ps.store.block_file import read_in_pieces
@@ -45,11 +45,20 @@ class ChainReader:
     def pieces(
         self, on_read: Callable[[int], None] = lambda _: None
     ) -> Iterator[tuple[Block, Pieces]]:
-        """Yield each incremental update as a header and pieces of rows. See read_in_pieces()."""
+        """Yield each incremental update as a header and pieces of rows. See read_in_pieces().
+
+        The header's dense variables have their whole optimizer state, even if the file holds only changes.
+        """
+        dense = {} if self.base is None else dict(self.base.header.dense)
         for number, at in enumerate(self.chain.blocks):
             size = self._sizes[block_name(self.chain.shard, at)]
             head, pieces = read_in_pieces(self._location, self.chain.shard, at, on_read, size)
-            yield self._checked(head, number), pieces
+            changed = dense_after(dense, self._checked(head, number).dense)
+            if any(one.indexes is not None for one in changed.values()):
+                name = block_name(self.chain.shard, at)
+                raise CorruptFileError(name, "changes a dense variable that no earlier file holds")
+            dense |= changed
+            yield replace(head, dense=changed), pieces
 
     def _checked(self, block: Block, number: int) -> Block:
         cursor = version_of(self.chain.blocks[number - 1]) if number else self.chain.base
