@@ -49,6 +49,11 @@ def commit_pages(address: int, size: int) -> bool:
     return IS_LINUX and not c_function("madvise")(*pages, _MADV_POPULATE_WRITE)
 
 
+def prefetch_pages(address: int, size: int) -> None:
+    """Start reading the pages of a mapped file in the background. Addresses outside a file are ignored."""
+    c_function("madvise")(ctypes.c_void_p(address), ctypes.c_size_t(size), mmap.MADV_WILLNEED)
+
+
 def discard_pages(address: int, size: int, *, shared: bool = False) -> bool:
     """Free whole pages of anonymous memory, or of a `shared` memory file. Return whether they are now zero."""
     pages = ctypes.c_void_p(address), ctypes.c_size_t(size)

@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 from contextlib import contextmanager
-from itertools import takewhile
 from typing import TYPE_CHECKING, Any, TypeVar
 
 import lmdb
 import pyarrow as pa
 
+from trilith.base.system import prefetch_pages
 from trilith.ingest.errors import JoinStoreError
 
 if TYPE_CHECKING:
@@ -19,13 +19,20 @@ T = TypeVar("T")
 
 # LMDB maps its file into memory. The map grows with the data, since address space may be limited.
 _FIRST_MAP_BYTES = 64 << 20
+# A scan prefetches the block around one in so many keys. A page holds at least two keys.
+_BLOCK_BYTES, _PREFETCH_EVERY = 128 << 10, 8
 
 
 class Database:
     """A database for one transaction at a time, in a locked folder. Its methods raise JoinStoreError."""
 
     def __init__(self, file: Path, *, is_temporary: bool = False) -> None:
-        """Open or create the file. A temporary file starts empty, is never synced, and ends with the process."""
+        """Open or create the file. A temporary file starts empty, is never synced, and ends with the process.
+
+        A permanent file has large values, so it is read ahead. A temporary file has small ones, so it is read
+        page by page, except in scans. Its transactions return buffers that are valid until the next change.
+        """
+        self._is_temporary = is_temporary
         self._folder, self._transactions = file.parent, 0
         # A transaction of a temporary file reads from hundreds of places.
         self._remap_every = 1 if is_temporary else 128
@@ -34,7 +41,12 @@ class Database:
             if is_temporary:
                 file.unlink(missing_ok=True)
             self._environment: Any = lmdb.open(
-                str(file), size, subdir=False, lock=False, readahead=False, sync=not is_temporary
+                str(file),
+                size,
+                subdir=False,
+                lock=False,
+                readahead=not is_temporary,
+                sync=not is_temporary,
             )
             if is_temporary:
                 file.unlink()
@@ -66,7 +78,7 @@ class Database:
         if self._transactions % self._remap_every == 0:
             # Remap the file to release the pages that were read, which count toward resident memory.
             self._environment.set_mapsize(self._environment.info()["map_size"])
-        return self._environment.begin(write=write)
+        return self._environment.begin(write=write, buffers=self._is_temporary)
 
     @contextmanager
     def _explained(self, *, is_writing: bool) -> Iterator[None]:
@@ -88,8 +100,15 @@ class Database:
 
 
 def keys_between(transaction: Any, first: bytes, last: bytes) -> list[bytes]:
-    """Return the keys from `first` to `last`, inclusive."""
-    cursor = transaction.cursor()
-    if not cursor.set_range(first):
-        return []
-    return list(takewhile(last.__ge__, cursor.iternext(keys=True, values=False)))
+    """Return the keys from `first` to `last`, inclusive. In a temporary file, prefetch their pages."""
+    cursor, block = transaction.cursor(), 0
+    keys: list[bytes] = []
+    for key in cursor.iternext(keys=True, values=False) if cursor.set_range(first) else ():
+        if (copied := bytes(key)) > last:
+            break
+        if len(keys) % _PREFETCH_EVERY == 0 and isinstance(key, memoryview):
+            before, block = block, pa.py_buffer(key).address & -_BLOCK_BYTES
+            if block != before:
+                prefetch_pages(block, _BLOCK_BYTES)
+        keys.append(copied)
+    return keys

@@ -65,6 +65,7 @@ class JoinEntries:
 
     shown_us: The impression's event time, or NOT_SHOWN. `segments` and `places` locate its stored columns.
     phase: WAITING until the example is written, WRITTEN while late labels can still correct it, then ENDED.
+        Without an impression, WRITTEN means that the entry's actions were counted as unmatched, but still wait.
     reported: A bit mask of the labels for which a corrected example was written.
     tallied: A bit mask of the labels that were already counted for statistics.
     serial: The entry's rank in the order of arrival, which parking does not change.
@@ -139,6 +140,18 @@ class JoinEntries:
         first: I64 = new[places[own] == new]
         return first
 
+    def restore(self, rows: np.ndarray) -> I32:
+        """Add saved impressions, an array of ROW, to the entries of their actions. Return the entries."""
+        # A key that was reused after its impression had ended belongs to the unfinished impression.
+        rows = rows.take(np.argsort(rows["phase"] == ENDED, kind="stable"))
+        entries = self.find(np.stack([rows["low"], rows["high"]], axis=1))
+        first = self.first_of_each(entries)
+        entries, rows = entries[first], rows.take(first)
+        for name in _FIELDS:
+            getattr(self, name)[entries] = rows[name]
+        self.set_due(entries, np.where(rows["phase"] == ENDED, NEVER, rows["due_us"]))
+        return entries
+
     def add_actions(self, entries: I32, labels: U8, values: F64, times_us: I64) -> None:
         """Store user actions, each with the index of its (request, item) entry and of its label."""
         begin = self._actions.add(entries, labels, values, times_us)
@@ -185,8 +198,12 @@ class JoinEntries:
         """Return a bool[n] mask of the (request, item) entries that have received a user action."""
         return self._heads[entries] >= 0
 
-    def count_actions(self, entries: I32) -> int:
-        return int(count_actions(entries, self._heads, self._actions.following))
+    def count_actions(self, entries: I32) -> tuple[I64, I64]:
+        """Return the number of actions of each entry, and the event time of the latest."""
+        counts, latest_us = np.empty((2, len(entries)), np.int64)
+        actions = self._actions
+        count_actions(entries, self._heads, actions.following, actions.times_us, counts, latest_us)
+        return counts, latest_us
 
     def choose(self, entries: I32, windows_us: I64, early_us: Int, keeps: U8) -> ChosenActions:
         """Select the user action that determines each label. Every entry must have an impression."""

@@ -2,8 +2,8 @@
 
 Each impression yields exactly one example. Some join policies later add at most one correcting example per
 label. The labels reflect the actions within their windows, however the records are ordered or duplicated.
-Arrival order only breaks ties between actions with the same event time. Records that are more than
-JoinSpec.remember_us late are counted and dropped. Nothing more is written for an impression once the client
+Arrival order only breaks ties between actions with the same event time. An impression that arrives more than
+JoinSpec.remember_us after its windows is counted and dropped. Nothing more is written for an impression once the client
 has reported it as not shown. Candidates that wait for a report of shown items (reports.py) become
 impressions when they are reported.
 """
@@ -52,7 +52,8 @@ if TYPE_CHECKING:
 
     import pyarrow as pa
 
-    from trilith.base.arrays import I32, I64, U64, Bool
+    from trilith.base.arrays import I32, I64, U8, U64, Bool
+    from trilith.ingest.joiner.reloading import SavedImpressions
     from trilith.ingest.joiner.spec import JoinSpec
     from trilith.ingest.joiner.written_keys import Spill
 
@@ -113,7 +114,13 @@ class Joiner:
         self._bits = np.uint32(1) << np.arange(len(spec.labels), dtype=np.uint32)
         # The values of other labels are unknown until the example is written.
         self._is_known_at_once = np.array([label.keep == "occurred" for label in spec.labels])
+        # An action for these labels can count as a later one, which changes no example.
+        self._is_timeless = self._is_known_at_once & (self._windows_us > (spec.write_us or 0))
+        self._is_timeless &= [not label.delay for label in spec.labels]
         self._latest_us = AFTER_ALL - 1
+        self._saved: SavedImpressions | None = None
+        # Impressions up to this time had ended under earlier, shorter windows.
+        self._ended_before_us = 2 * BEFORE_ALL
         self.waiting = 0
 
     def step(
@@ -134,18 +141,19 @@ class Joiner:
         reports = None if actions is None else self._read_reports(actions)
         if reports is not None:
             arrived += self._held.impressions(self._held.report(reports))
-        n = sum(len(keys) for _, keys, _ in arrived)
-        n += actions.num_rows * len(self.spec.labels) if actions is not None else 0
-        self._entries.reserve(n)
+        found = None if actions is None else self._usable_actions(actions)
+        keys = [own for _, own, _ in arrived] + ([] if found is None else [found.keys])
+        # Windows include their end, and more records may still arrive at the watermark itself.
+        watermark_us = max(self.watermark_us, watermark_us - (watermark_us < AFTER_ALL))
+        watermark_us = self._reload(keys, watermark_us)
+        self._entries.reserve(sum(map(len, keys)))
         shown = [new for one in arrived if (new := self._show(*one)) is not None]
-        acted, touched = self._act(actions) if actions is not None else (None, _NONE)
+        acted, touched = (None, _NONE) if found is None else self._act(found)
         if actions is not None and self._takes_unused:
             acted = self._take_unused(actions, acted)
         if reports is not None:
             acted = reports if acted is None else acted.followed_by(reports)
         counters = [] if self.spec.tallied is None else self._count(shown, touched)
-        # Windows include their end, and more records may still arrive at the watermark itself.
-        watermark_us = max(self.watermark_us, watermark_us - (watermark_us < AFTER_ALL))
         self.watermark_us = max(
             self.watermark_us, self._entries.reach_us(watermark_us, MOST_EXAMPLES)
         )
@@ -154,39 +162,31 @@ class Joiner:
         if self.spec.policy == "fake_negatives":
             examples += self._correct(self._entries.by_arrival(np.concatenate([touched, *written])))
         if self.counts.candidates or self.counts.reports:
-            unreported, unmatched = self._held.expire(self.watermark_us)
-            self.counts.reports_missing += int((~self._unused.contains_ever(unreported)).sum())
-            self.counts.reports_unmatched += unmatched
+            self.counts.reports_unmatched += self._expire_held()
         self._written.forget(self.oldest_us)
         self._unused.forget(self.oldest_us)
         return Joined(in_order(examples), self._stored, acted, self.segments.take_gone())
 
-    def restore_shown(self, shown: NewImpressions, written: Bool, ended: Bool) -> None:
-        """Restore a saved group of impressions. Call this after setting the watermark, before
-        restore_acted().
+    @property
+    def is_reloading(self) -> bool:
+        """Whether some saved impressions are not in the table yet. Each step loads more of them."""
+        return self._saved is not None
 
-        `written` marks the impressions whose example was written, and `ended` those that need no more output.
-        """
-        table, spec = self._entries, self.spec
-        held, expired = shown.is_held & ~ended, shown.where(shown.is_held & ended)
-        self._held.hold(shown.where(held), np.flatnonzero(held))
-        requests, first = np.unique(expired.keys[:, 1], return_index=True)
-        self._written.add(requests, expired.shown_us[first])
-        places = np.flatnonzero(~shown.is_held)
-        shown, written = shown.where(~shown.is_held), written[places]
-        ended = ended[places] | (written & (not spec.corrects))
-        entries = table.find(shown.keys)
-        self._place(entries, shown, places)
-        table.phase[entries] = np.where(ended, ENDED, np.where(written, WRITTEN, WAITING))
-        open_again = written & ~ended
-        table.set_due(entries[open_again], shown.shown_us[open_again] + spec.close_us)
-        table.set_due(entries[ended], np.full(np.count_nonzero(ended), NEVER))
-        self.waiting -= int(np.count_nonzero(ended | written))
-        self._written.add(shown.keys[ended, 0], shown.shown_us[ended])
-        self.segments.restore(shown.segment, int(np.count_nonzero(~ended) + held.sum()))
+    def restore_shown(self, shown: NewImpressions, phases: U8) -> None:
+        """Account for a saved segment of impressions. Call this after setting the watermark."""
+        ended = phases == ENDED
+        if shown.is_held.any():
+            held, expired = shown.is_held & ~ended, shown.where(shown.is_held & ended)
+            self._held.hold(shown.where(held), np.flatnonzero(held))
+            requests, first = np.unique(expired.keys[:, 1], return_index=True)
+            self._written.add(requests, expired.shown_us[first])
+        self.waiting += int(np.count_nonzero(~shown.is_held & (phases == WAITING)))
+        done = np.flatnonzero(ended & ~shown.is_held)
+        self._written.add(shown.keys[done, 0], shown.shown_us[done])
+        self.segments.restore(shown.segment, int(np.count_nonzero(~ended)))
 
     def restore_acted(self, acted: NewActions) -> None:
-        """Restore saved actions, and which were counted or written. Call this after restoring all impressions."""
+        """Restore saved actions and reports. Call this after restore_shown() for all segments."""
         self._record_unused(acted.where(acted.labels >= UNUSED_ITEM))
         reports = acted.where(acted.labels == REPORTED)
         if len(reports.keys):
@@ -194,9 +194,34 @@ class Joiner:
             self._held.report(reports.where(~self._written.contains_ever(reports.keys[:, 1])))
         acted = acted.where(acted.labels < REPORTED)
         entries = self._entries.find(acted.keys)
-        open_still = self._entries.phase[entries] != ENDED
-        self._link(entries[open_still], acted.where(open_still))
-        table, entries = self._entries, np.unique(entries[open_still])
+        is_counted = acted.times_us + self.spec.remember_us <= self.watermark_us
+        self._entries.phase[entries[is_counted]] = WRITTEN
+        self._link(entries, acted)
+
+    def resume(self, saved: SavedImpressions, ended_us: int) -> None:
+        """Finish restoring. Later steps load the impressions from `saved`.
+
+        ended_us: The event time up to which impressions had ended, under any earlier settings.
+        """
+        self._saved, self._ended_before_us = saved, ended_us
+        self._expire_held()  # the unmatched reports were counted before the restart
+
+    def _reload(self, keys: list[U64], watermark_us: int) -> int:
+        """Load the saved impressions of these keys, and some more. Return the watermark that they allow."""
+        if (saved := self._saved) is None:
+            return watermark_us
+        if keys:
+            self._restore(saved.take(np.concatenate(keys)[:, 1]))
+        for rows in saved.take_next(self.watermark_us, watermark_us):
+            self._restore(rows)
+        if saved.first_due_us == NEVER:
+            self._saved = None
+        return min(watermark_us, saved.first_due_us - 1)
+
+    def _restore(self, rows: np.ndarray) -> None:
+        """Add saved impressions to the table, and mark the actions that were counted or written before."""
+        table = self._entries
+        entries = table.restore(rows)
         if self.spec.tallied is not None:
             self._new_actions(entries)
         if self.spec.policy == "fake_negatives":
@@ -204,14 +229,11 @@ class Joiner:
             found = self._choose(entries, self.spec.longest_us).found
             table.reported[entries] = (found * self._bits).sum(axis=1, dtype=np.uint32)
 
-    def restore_reported(self) -> None:
-        """Drop the actions and reports that had expired. Call this after restore_acted()."""
-        table = self._entries
-        self._held.expire(self.watermark_us)
-        for due in table.take_due_in_parts(self.watermark_us):
-            is_shown = table.shown_us[due] != NOT_SHOWN
-            table.phase[due[~is_shown]] = ENDED
-            table.set_due(due[is_shown], np.full(np.count_nonzero(is_shown), self.watermark_us))
+    def _expire_held(self) -> int:
+        """Drop and count the candidates whose report is overdue. Return the number of unmatched reports."""
+        unreported, unmatched = self._held.expire(self.watermark_us)
+        self.counts.reports_missing += int((~self._unused.contains_ever(unreported)).sum())
+        return unmatched
 
     def evict(self, memory_bytes: int) -> None:
         """Evict the columns that do not fit into `memory_bytes` beside the tables. All must have been saved."""
@@ -220,7 +242,11 @@ class Joiner:
     @property
     def oldest_us(self) -> int:
         """The event time before which impressions are no longer remembered for duplicate detection."""
-        return self.watermark_us - self.spec.close_us - self.spec.remember_us
+        return self._ended_us - self.spec.remember_us
+
+    @property
+    def _ended_us(self) -> int:
+        return max(self._ended_before_us, self.watermark_us - self.spec.close_us)
 
     def _read(self, records: pa.RecordBatch) -> list[tuple[pa.RecordBatch, U64, I64]]:
         """Return the usable impressions with their keys and times, and hold those that await a report."""
@@ -260,7 +286,7 @@ class Joiner:
         """Add impressions to the join table. Return the new ones with their entries, if there are any."""
         usable = np.ones(len(keys), np.bool_)
         self.counts.impressions += len(keys)
-        ended = np.flatnonzero(shown_us <= self.watermark_us - self.spec.close_us)
+        ended = np.flatnonzero(shown_us <= self._ended_us)
         if len(ended):
             too_late = shown_us[ended] <= self.oldest_us
             known = ~too_late & self._written.contains(keys[ended, 0], shown_us[ended])
@@ -294,7 +320,7 @@ class Joiner:
     def _place(self, entries: I32, shown: NewImpressions, places: I64) -> None:
         """Record where new impressions are stored, and schedule the writing of their examples."""
         table = self._entries
-        table.shown_us[entries] = shown.shown_us
+        table.shown_us[entries], table.phase[entries] = shown.shown_us, WAITING
         table.segments[entries] = shown.segment
         table.places[entries] = places
         wait_us = self.spec.write_us
@@ -302,10 +328,22 @@ class Joiner:
         table.set_due(entries, at_once if wait_us is None else shown.shown_us + wait_us)
         self.waiting += len(entries)
 
-    def _act(self, records: pa.RecordBatch) -> tuple[NewActions | None, I32]:
-        found = self._usable_actions(records)
-        entries = self._entries.find(found.keys)
-        late = self._entries.phase[entries] == ENDED
+    def _act(self, found: NewActions) -> tuple[NewActions | None, I32]:
+        table, spec = self._entries, self.spec
+        entries = table.find(found.keys)
+        phases, shown_us = table.phase[entries], table.shown_us[entries]
+        is_shown = shown_us != NOT_SHOWN
+        counted = entries[~is_shown & (phases != WAITING)]
+        table.phase[counted] = WRITTEN
+        self.counts.actions_alone += len(counted)
+        late = is_shown & (phases >= (ENDED if spec.corrects else WRITTEN))
+        if spec.corrects and spec.first_us is not None:
+            # An action that the first example missed can only be written as one of the second window.
+            missed = is_shown & (phases == WRITTEN) & (found.times_us <= shown_us + spec.first_us)
+            missed &= found.times_us >= shown_us - spec.remember_us
+            late |= missed & ~self._is_timeless[found.labels]
+            times_us = np.where(missed, shown_us + spec.first_us + 1, found.times_us)
+            found = found._replace(times_us=times_us)
         if late.any():
             self.counts.actions_late += int(np.count_nonzero(late))
             found = found.where(~late)
@@ -319,12 +357,24 @@ class Joiner:
         table.add_actions(entries, found.labels, found.values, found.times_us)
         alone = np.flatnonzero(table.shown_us[entries] == NOT_SHOWN)
         if len(alone):
-            alone = alone[np.argsort(found.times_us[alone], kind="stable")]
-            due_us = table.due_us[entries[alone]]
-            until_us = found.times_us[alone] + self.spec.remember_us
-            table.set_due(
-                entries[alone], np.where(due_us == NEVER, until_us, np.maximum(due_us, until_us))
-            )
+            alone = alone[np.argsort(-found.times_us[alone], kind="stable")]  # the last time is set
+            entries, due_us = entries[alone], found.times_us[alone] + self.spec.remember_us
+            due_us += (table.phase[entries] == WRITTEN) * self.spec.close_us
+            table.set_due(entries, np.minimum(table.due_us[entries], due_us))
+
+    def _expire_alone(self, entries: I32) -> None:
+        """Count due actions that have no impression, and keep them for as long as it would be accepted."""
+        table, spec = self._entries, self.spec
+        is_new = table.phase[entries] == WAITING
+        counts, latest_us = table.count_actions(entries)
+        due_us = latest_us + spec.close_us + spec.remember_us
+        phases = np.where(due_us <= self.watermark_us, ENDED, WRITTEN)
+        if self.is_reloading:  # the impression may be among the saved ones
+            due_us[is_new], phases[is_new] = self.watermark_us + spec.remember_us, WAITING
+        else:
+            self.counts.actions_alone += int(counts[is_new].sum())
+        table.phase[entries] = phases
+        table.set_due(entries, np.where(phases == ENDED, NEVER, due_us))
 
     def _usable_actions(self, records: pa.RecordBatch) -> NewActions:
         return self._own_usable(*actions_for(records, self.spec.labels, self._latest_us))
@@ -399,31 +449,26 @@ class Joiner:
         # A written entry may become due again, to be corrected or forgotten.
         while len(due := table.take_due(self.watermark_us)):
             is_shown = table.shown_us[due] != NOT_SHOWN
-            alone, due = due[~is_shown], due[is_shown]
-            self.counts.actions_alone += table.count_actions(alone)
-            table.phase[alone] = ENDED
+            self._expire_alone(due[~is_shown])
+            due = due[is_shown]
             due = due[np.argsort(table.shown_us[due], kind="stable")]
             is_written = table.phase[due] == WRITTEN
-            first, second = self._without_unused(due[~is_written]), due[is_written]
-            if len(first):
-                examples += self._write(first)
-                written.append(first)
-                if self.spec.corrects:
-                    table.phase[first] = WRITTEN
-                    table.set_due(first, table.shown_us[first] + self.spec.close_us)
-                else:
-                    self._end(first)
-            if len(second):
+            first, second = due[~is_written], due[is_written]
+            if len(used := self._without_unused(first)):
+                examples += self._write(used)
+                written.append(used)
+            if self.spec.corrects:
+                table.phase[first] = WRITTEN
+                table.set_due(first, table.shown_us[first] + self.spec.close_us)
                 examples += self._correct(second)
-                self._end(second)
+            self._end(second if self.spec.corrects else due)
         return examples, written
 
     def _without_unused(self, entries: I32) -> I32:
         is_unused = self._is_unused(entries)
-        if discarded := int(np.count_nonzero(is_unused)):
-            self.counts.discarded += discarded
-            self.waiting -= discarded
-            self._end(entries[is_unused])
+        discarded = int(np.count_nonzero(is_unused))
+        self.counts.discarded += discarded
+        self.waiting -= discarded
         return entries[~is_unused]
 
     def _write(self, entries: I32) -> list[DueExamples]:

@@ -66,11 +66,8 @@ class ParkedRows:
         """Remove and yield the rows with these keys, uint64[n, 2]."""
         if not len(self._ticks):
             return
-        lasts, found = np.unique(keys[:, 1] | _TICK_MASK), []
-        for run in (self._recent, self._older):
-            ends = np.searchsorted(run, lasts, "right")
-            counts = ends - np.searchsorted(run, lasts ^ _TICK_MASK)
-            found.append(run[np.repeat(ends - counts.cumsum(), counts) + np.arange(counts.sum())])
+        runs, mask = (self._recent, self._older), np.uint64(_TICK_MASK)
+        found = [run[places_of(run, keys[:, 1], mask)] for run in runs]
         names, wanted = np.sort(_names(np.concatenate(found))), np.sort(keys[:, 0])
         for at in range(0, len(names), _VALUES_AT_ONCE):
             yield self._database.write(partial(self._pop, names[at : at + _VALUES_AT_ONCE], wanted))
@@ -126,6 +123,15 @@ class ParkedRows:
         self._older.resize(size, refcheck=False)
 
 
+def places_of(addresses: U64, hashes: U64, mask: np.uint64) -> I64:
+    """Return the ascending indices of the sorted addresses that equal one of the hashes outside the mask."""
+    lasts = np.unique(hashes | mask)
+    ends = np.searchsorted(addresses, lasts, "right")
+    counts = ends - np.searchsorted(addresses, lasts ^ mask)
+    places: I64 = np.repeat(ends - counts.cumsum(), counts) + np.arange(counts.sum())
+    return places
+
+
 def _append(values: list[tuple[bytes, bytes]], transaction: Any) -> None:
     for name, value in values:
         transaction.put(name, _encoded(_decoded(transaction.get(name)) + value))
@@ -138,11 +144,12 @@ def _encoded(rows: bytes) -> bytes:
     return len(rows).to_bytes(_SIZE_BYTES) + body
 
 
-def _decoded(value: bytes | None) -> bytes:
+def _decoded(value: bytes | memoryview | None) -> bytes:
     if value is None:
         return b""
     size, body = int.from_bytes(value[:_SIZE_BYTES]), value[_SIZE_BYTES:]
-    return body if size < _LEAST_COMPRESSED_BYTES else _CODEC.decompress(body, size, asbytes=True)
+    is_small = size < _LEAST_COMPRESSED_BYTES
+    return bytes(body) if is_small else _CODEC.decompress(body, size, asbytes=True)
 
 
 def _merge(run: U64, more: U64) -> None:

@@ -21,7 +21,7 @@ from trilith.base.clock import SystemClock
 from trilith.base.contexts import Closing
 from trilith.ingest.arrow import concatenated, where
 from trilith.ingest.errors import JoinStoreError
-from trilith.ingest.joiner.entries import JoinEntries
+from trilith.ingest.joiner.entries import ENDED, WAITING, WRITTEN, JoinEntries
 from trilith.ingest.joiner.inputs import JoinInputs
 from trilith.ingest.joiner.joiner import Joiner
 from trilith.ingest.joiner.outputs import Outputs
@@ -33,6 +33,7 @@ from trilith.ingest.joiner.records import (
     as_outside,
     with_timestamps,
 )
+from trilith.ingest.joiner.reloading import SavedImpressions
 from trilith.ingest.joiner.segments import Segments
 from trilith.ingest.joiner.spec import REQUEST
 from trilith.ingest.joiner.store import Changes, Era, JoinState, JoinStore
@@ -45,9 +46,10 @@ if TYPE_CHECKING:
 
     import pyarrow as pa
 
+    from trilith.base.arrays import U8
     from trilith.base.clock import Clock
     from trilith.ingest.joiner.inputs import StreamChunk
-    from trilith.ingest.joiner.records import JoinCounts, NewActions
+    from trilith.ingest.joiner.records import JoinCounts, NewActions, NewImpressions
     from trilith.ingest.joiner.spec import JoinSpec
     from trilith.ingest.sink import EventSink
     from trilith.ingest.stream.events import Source
@@ -68,6 +70,8 @@ _TAKE_S = 0.05
 _LONGEST_GATHER_S = 0.1
 # A warning is logged when its count first grows, and again whenever the count has doubled.
 _WARNINGS = {
+    "too_late": "%d impressions arrived more than join.remember after their label windows, so they are not "
+    "trained on; check the clock and the delay of their sender, or raise join.remember",
     "reports_missing": "%d requests set will_report, but no report of their shown items arrived within the "
     "label window, so they are not trained on; send the report, or remove will_report",
     "reports_unmatched": "%d reports of shown items were ignored in whole or in part; set will_report in the "
@@ -150,7 +154,7 @@ class JoinerProcess(Closing):
             self._outputs.close()
             self._store.close()
             raise
-        self._changes = Changes()
+        self._changes, self._has_joined = Changes(), False
         self._warn_at = {name: getattr(self.counts, name) + 1 for name in _WARNINGS}
         self._unsaved = self._unwritten_bytes = 0
         # The records that were read but not joined yet, by stream. A stream's batches have one schema.
@@ -195,7 +199,8 @@ class JoinerProcess(Closing):
     def advance(self) -> bool:
         """Read the next chunk of input, and join and commit if it is time. Return False once both streams end."""
         left_s = self._join_at_s - self._clock.monotonic_s()
-        taken = self._inputs.take(min(max(left_s, 0.0), _TAKE_S) if self._gathered else _TAKE_S)
+        has_work = self._gathered or self._joiner.is_reloading
+        taken = self._inputs.take(min(max(left_s, 0.0), _TAKE_S) if has_work else _TAKE_S)
         if taken is not None:
             self._gather(taken)
         now_s = self._clock.monotonic_s()
@@ -247,6 +252,7 @@ class JoinerProcess(Closing):
             records.get(IMPRESSIONS), records.get(ACTIONS), watermark_us, self._inputs.latest_us
         )
         self._changes.add(joined)
+        self._has_joined = True
         if joined.examples is not None:
             self._unwritten_bytes += joined.examples.nbytes
         for name, message in _WARNINGS.items():
@@ -271,6 +277,9 @@ class JoinerProcess(Closing):
         """Save the joiner's state and write the finished examples. After an error, only close() works."""
         if self._gathered:
             self._join(self._inputs.watermark_us())
+        elif not self._has_joined:
+            # The commit marks the examples that new settings make overdue as written.
+            self._join(BEFORE_ALL)
         changes, joiner = self._changes, self._joiner
         examples = concatenated(changes.examples) if changes.examples else None
         era = replace(self._state.eras[-1], watermark_us=joiner.watermark_us)
@@ -368,15 +377,26 @@ def restored(
     segments, spill = Segments(read=store.payload), store.scratch_file
     joiner = Joiner(spec, segments, part=part, parts=parts, spill=spill, new_table=table)
     joiner.counts, joiner.watermark_us = replace(state.counts), state.watermark_us
-    for shown in store.segments():
+
+    def with_phases(shown: NewImpressions) -> tuple[NewImpressions, U8]:
+        phases = np.full(len(shown.keys), WAITING, np.uint8)
         eras = [era for era in state.eras if era.covers(shown.segment)]
-        written = np.logical_or.reduce([era.written(shown.shown_us) for era in eras])
-        ended = np.logical_or.reduce([era.ended(shown.shown_us) for era in eras])
-        joiner.restore_shown(shown, written, ended)
+        phases[np.logical_or.reduce([era.written(shown.shown_us) for era in eras])] = WRITTEN
+        phases[np.logical_or.reduce([era.ended(shown.shown_us) for era in eras])] = ENDED
+        return shown, phases
+
+    saved = SavedImpressions(spec, lambda number: with_phases(store.impressions(number)))
+    for shown, phases in map(with_phases, store.segments()):
+        joiner.restore_shown(shown, phases)
+        saved.add(shown, phases)
+    saved.seal()
+    # Earlier settings must not cover new segments, even if all of their own have been deleted.
+    segments.newest = max([segments.newest, *(era.end or 0 for era in state.eras)])
     for number, actions in store.actions():
         created = next(era for era in state.eras if era.covers(number))
         joiner.restore_acted(_renumbered(actions, created.labels, spec))
-    joiner.restore_reported()
+    ends_us = [era.watermark_us - era.close_us for era in state.eras]
+    joiner.resume(saved, max(ends_us, default=2 * BEFORE_ALL))
     return joiner
 
 

@@ -39,8 +39,8 @@ class JoinCounts:
 
     impressions = examples + duplicates + too_late + unusable_impressions + discarded + waiting. `discarded`
     counts impressions that the client reported as not shown. `actions` counts an action once per matching
-    label. `actions_late` arrived after their impression's label windows had closed. `actions_alone` have no
-    known impression, because it never arrived or its windows closed before a restart.
+    label. `actions_late` arrived after their impression's label windows had closed. `actions_alone` had no
+    known impression after JoinSpec.remember_us, because it had not arrived or had ended long before.
 
     `candidates` were logged to wait for one of the `reports` of shown items, and count as impressions only once
     reported. `reports_missing` counts the requests whose report did not arrive in time. `reports_unmatched`

@@ -96,7 +96,10 @@ class HeldCandidates:
         is_held = table.shown_us[due] != NOT_SHOWN
         unmatched = due[~is_held & (table.phase[due] == WAITING)]
         table.phase[due], table.phase[unmatched] = ENDED, WRITTEN
-        table.set_due(unmatched, np.full(len(unmatched), watermark_us + self._spec.remember_us))
+        # A report waits for as long as its candidates are accepted. After that, a new report counts again.
+        until_us = watermark_us + self._spec.close_us + self._spec.remember_us
+        table.set_due(unmatched, np.full(len(unmatched), until_us))
+        table.reported[due[~is_held & (table.phase[due] == ENDED)]] = 0
         held = due[is_held]
         is_item = table.low[held] != table.high[held]
         self._segments.release(table.segments[held[is_item]])

@@ -63,7 +63,7 @@ class JoinSpec:
     "weight" 1 / (1 - p). The earlier negative moved the logit by -p, so both move it by 1 - p, like one
     positive.
 
-    remember_us: How long, in event time, impressions are kept for deduplication and actions wait for them.
+    remember_us: How long after its windows, in event time, an impression is accepted and deduplicated.
     tallied: If set, the impression columns of extra records that only update statistics. One is written
         when an impression arrives, and one per action: on arrival for "occurred" labels, and otherwise with
         the example. Each has the event time of its impression or action.

@@ -248,31 +248,38 @@ class JoinStore:
 
     def segments(self) -> Iterator[NewImpressions]:
         """Yield the impressions of each saved segment, oldest first. A segment of only actions has none."""
-        for number, shown in self._saved(_KEYS, _KEY):
-            is_held = shown["shown_us"] > AFTER_ALL
-            shown_us = shown["shown_us"] - is_held * _HELD_US
-            self._record(_KEYS, number, shown_us)
-            keys = np.stack([shown["low"], shown["high"]], axis=1)
-            yield NewImpressions(number, keys, shown_us, is_held)
+        for number in self._numbers():
+            shown = self.impressions(number)
+            self._record(_KEYS, number, shown.shown_us)
+            yield shown
+
+    def impressions(self, segment: int) -> NewImpressions:
+        """Return the keys and times of a segment's impressions."""
+        words = self._saved(_KEYS, segment, _KEY).view("<u8").reshape(-1, 3)
+        saved_us = words[:, 2].view("<i8")
+        is_held = saved_us > AFTER_ALL
+        return NewImpressions(segment, words[:, :2], saved_us - is_held * _HELD_US, is_held)
 
     def actions(self) -> Iterator[tuple[int, NewActions]]:
         """Yield the number of each saved segment with the actions that arrived with it, oldest first."""
-        for number, acted in self._saved(_ACTIONS, _ACTION):
+        for number in self._numbers():
+            acted = self._saved(_ACTIONS, number, _ACTION)
             self._record(_ACTIONS, number, acted["time_us"])
             keys = np.stack([acted["low"], acted["high"]], axis=1)
             yield number, NewActions(keys, acted["label"], acted["value"], acted["time_us"])
 
-    def _saved(self, kind: bytes, dtype: np.dtype[Any]) -> Iterator[tuple[int, np.ndarray]]:
+    def _numbers(self) -> list[int]:
         with self._database.reading() as transaction:
-            numbers = {
-                _number(key)
-                for each in (_KEYS, _ACTIONS)
-                for key in keys_between(transaction, _key(each, 0, 0), _key(each, _LAST, _LAST))
-            }
-        for number in sorted(numbers):
-            with self._database.reading() as transaction:
-                data = b"".join(_pieces(transaction, kind, number))
-            yield number, np.frombuffer(data, dtype)
+            keys = [
+                key
+                for kind in (_KEYS, _ACTIONS)
+                for key in keys_between(transaction, _key(kind, 0, 0), _key(kind, _LAST, _LAST))
+            ]
+        return sorted({*map(_number, keys)})
+
+    def _saved(self, kind: bytes, segment: int, dtype: np.dtype[Any]) -> np.ndarray:
+        with self._database.reading() as transaction:
+            return np.frombuffer(b"".join(_pieces(transaction, kind, segment)), dtype)
 
     def commit(
         self,

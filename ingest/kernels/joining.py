@@ -91,15 +91,17 @@ def take_due(due_us: I64, bounds_us: I64, used: Int, until_us: Int, out: I32) ->
 
 
 @kernel
-def count_actions(entries: I32, heads: I32, following: I32) -> np.int64:
-    """Count the user actions, such as clicks, that are stored for the given join entries."""
-    n = np.int64(0)
+def count_actions(
+    entries: I32, heads: I32, following: I32, times_us: I64, out_counts: I64, out_latest_us: I64
+) -> None:
+    """Write the number of user actions of each join entry, and the time of the latest, to int64[n] arrays."""
     for i in range(entries.shape[0]):
+        out_counts[i], out_latest_us[i] = 0, -NEVER
         action = heads[entries[i]]
         while action >= 0:
-            n += 1
+            out_counts[i] += 1
+            out_latest_us[i] = max(out_latest_us[i], times_us[action])
             action = following[action]
-    return n
 
 
 @inlined

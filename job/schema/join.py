@@ -133,8 +133,8 @@ class JoinSection(PydanticSection):
     )
     remember: Annotated[Duration, at_most("3650d")] = key(
         "How long an impression is remembered after its example is written, so that duplicates are "
-        "ignored. Duplicates that arrive later still are skipped and counted. An action waits for its "
-        "impression for the same time.",
+        "ignored. Duplicates that arrive later still are skipped and counted. An action without an "
+        "impression is counted after the same time.",
         "1d",
         default=3_600.0,
     )

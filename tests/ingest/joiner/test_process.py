@@ -194,6 +194,18 @@ def test_other_windows_from_now_on_double_nothing(
     assert len(first) == len(shown) == 750
 
 
+def test_a_stop_just_after_a_start_with_shorter_windows_loses_nothing(tmp_path: Path) -> None:
+    sink = ListSink()
+    plan = plan_for(tmp_path, 2, SPECS[0], sink)
+    for spec, steps in (SPECS[0], 30), (SPECS[1], 0):
+        with JoinerProcess(replace(plan, spec=spec), ManualClock(1 << 50)) as process:
+            for _ in range(steps):
+                process.advance()
+            process.commit()
+    run(replace(plan, spec=SPECS[1]))
+    assert sum(batch.num_rows for batch in sink.batches) == 750
+
+
 def test_labels_may_change_places_between_two_starts(tmp_path: Path) -> None:
     first, sink = SPECS[0], ListSink()
     second = replace(first, labels=first.labels[::-1])

@@ -1,0 +1,109 @@
+"""The saved impressions that a restarted joiner has not loaded into its table yet (ADR 0131).
+
+A restart only indexes them. Memory holds a sorted 64-bit address for each request: the high bits of its hash,
+then the index of its segment. Requests with equal high bits are loaded together, so a collision changes no result.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+import numpy as np
+
+from trilith.ingest.joiner.parked import ROW, places_of
+from trilith.ingest.joiner.records import BEFORE_ALL
+from trilith.ingest.kernels.joining import NEVER
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator
+
+    from trilith.base.arrays import I64, U8, U64
+    from trilith.ingest.joiner.records import NewImpressions
+    from trilith.ingest.joiner.spec import JoinSpec
+
+    # Returns the impressions of a saved segment, and the phase of each (see JoinEntries).
+    ReadSegment = Callable[[int], tuple[NewImpressions, U8]]
+
+_SEGMENT_MASK = np.uint64((1 << 24) - 1)
+# A step loads about this many impressions unprompted, which takes less than 0.1 s.
+ROWS_PER_STEP = 1 << 15
+
+
+class SavedImpressions:
+    """An index of saved impressions, which returns each of them once, as a ROW. Not thread-safe."""
+
+    def __init__(self, spec: JoinSpec, read: ReadSegment) -> None:
+        self._read = read
+        # By phase, the time after which an impression is due. A finished one is then forgotten.
+        write_us = 2 * BEFORE_ALL if spec.write_us is None else spec.write_us
+        self._waits_us = np.array([write_us, spec.close_us, spec.close_us + spec.remember_us])
+        self._numbers: list[int] = []
+        self._added: list[tuple[U64, int]] = []
+        # The earliest due time in each segment, or NEVER once the whole segment is loaded.
+        self._due_us: I64 = np.empty(0, np.int64)
+        self._addresses: U64 = np.empty(0, np.uint64)
+        self._is_taken = np.empty(0, np.bool_)
+
+    @property
+    def first_due_us(self) -> int:
+        """The earliest time at which an impression that is not loaded may be due, or NEVER if all are loaded."""
+        return int(self._due_us.min(initial=NEVER))
+
+    def add(self, shown: NewImpressions, phases: U8) -> None:
+        """Index a segment, except for its held candidates. Call seal() after the last segment."""
+        own = ~shown.is_held
+        if own.any():
+            requests = shown.keys[:, 1][own]
+            requests = requests[np.append(requests[1:] != requests[:-1], [True])]
+            addresses = requests & ~_SEGMENT_MASK | np.uint64(len(self._numbers))
+            self._numbers.append(shown.segment)
+            self._added.append((addresses, int(self._due(shown.shown_us, phases)[own].min())))
+
+    def seal(self) -> None:
+        if self._added:
+            addresses, due_us = zip(*self._added, strict=True)
+            self._addresses, self._due_us = np.concatenate(addresses), np.array(due_us)
+            self._addresses.sort()
+            self._added, self._is_taken = [], np.zeros(len(self._addresses), np.bool_)
+
+    def take(self, requests: U64) -> np.ndarray:
+        """Return the impressions of the requests with these hashes, unless they were returned before."""
+        places = places_of(self._addresses, requests, _SEGMENT_MASK)
+        places = places[~self._is_taken[places]]
+        self._is_taken[places] = True
+        addresses, found = self._addresses[places], [np.empty(0, ROW)]
+        indices = addresses & _SEGMENT_MASK
+        for index in np.unique(indices).tolist():
+            shown, phases = self._read(self._numbers[index])
+            wanted, own = addresses[indices == index], shown.keys[:, 1] & ~_SEGMENT_MASK | index
+            is_wanted = wanted.take(np.searchsorted(wanted, own), mode="clip") == own
+            at = np.flatnonzero(is_wanted & ~shown.is_held)
+            rows = np.zeros(len(at), ROW)
+            rows["low"], rows["high"] = shown.keys[at].T
+            rows["shown_us"], rows["phase"] = shown.shown_us[at], phases[at]
+            rows["due_us"] = self._due(shown.shown_us[at], phases[at])
+            rows["segments"], rows["places"] = shown.segment, at
+            # Negative numbers put these impressions before all new ones, in their order of arrival.
+            rows["serial"] = ((index - len(self._numbers)) << 32) + at
+            found.append(rows)
+        return np.concatenate(found)
+
+    def take_next(self, overdue_us: int, due_us: int) -> Iterator[np.ndarray]:
+        """Yield the segments that are due by `overdue_us`, and then about ROWS_PER_STEP more impressions.
+
+        Segments that are due by `due_us` come first. The newest come next, because most actions refer to them.
+        """
+        count = 0
+        while (first_us := self.first_due_us) != NEVER:
+            if count >= ROWS_PER_STEP and first_us > overdue_us:
+                return
+            is_due = first_us <= max(overdue_us, due_us)
+            index = self._due_us.argmin() if is_due else np.flatnonzero(self._due_us != NEVER)[-1]
+            self._due_us[index] = NEVER
+            shown, _ = self._read(self._numbers[index])
+            count += len(shown.keys)
+            yield self.take(shown.keys[:, 1])
+
+    def _due(self, shown_us: I64, phases: U8) -> I64:
+        due_us: I64 = np.maximum(shown_us + self._waits_us[phases], BEFORE_ALL)
+        return due_us
