@@ -25,6 +25,8 @@ if TYPE_CHECKING:
 # A failed joiner restarts from its last commit after this delay.
 _PAUSE_S = 2.0
 _JOIN_S = 10.0
+# A joiner's error is reported again only after this time without any error.
+_QUIET_S = 600.0
 # After a pause, the joiner waits this much beyond the idle timeout for events that were in flight.
 _BEYOND_IDLE_S = 15.0
 # Opening streams takes milliseconds.
@@ -98,21 +100,24 @@ class ClosedLoop:
     def _join(self) -> None:
         from trilith.ingest.joiner.process import JoinerProcess
 
-        reported = ""
+        reported: set[str] = set()
+        failed_s = float("-inf")
         self._watch.begin(_BEYOND_IDLE_S)  # the disk may hang before anything is open
         while not self._stop.is_set() and self._plan.open_join is not None:
             try:
                 with self._plan.open_join() as plan:
                     self._has_opened.set()
                     with JoinerProcess(plan, self._clock) as process:
-                        reported = ""
                         # While a partition is idle, the others wait for it.
                         self._watch.begin(plan.idle_s + _BEYOND_IDLE_S)
                         process.run(self._stop, partial(self._record, process))
             except (WorkerError, PsError) as error:
                 self._has_opened.set()
                 self._watch.fail(str(error))
-                if str(error) != reported:
-                    reported = str(error)
-                    self._notify(f"the joiner has stalled: {reported}; retrying")
+                before_s, failed_s = failed_s, self._clock.monotonic_s()
+                if failed_s >= before_s + _QUIET_S:
+                    reported.clear()
+                if str(error) not in reported:
+                    reported.add(str(error))
+                    self._notify(f"the joiner has stalled: {error}; retrying")
                 self._stop.wait(_PAUSE_S)

@@ -75,6 +75,7 @@ def document(
                 "answered": one.counts.requests.responded,
                 "failed": one.counts.requests.calls - one.counts.requests.responded,
                 "unused_impressions": one.counts.requests.unused_impressions,
+                "dropped_impressions": dict(one.counts.requests.dropped_impressions),
                 "error": one.status.last_error,
                 "serving_pid": one.status.serving_pid,
                 "why_in_threads": one.status.why_in_threads,

@@ -1,13 +1,14 @@
-"""Detect stalls in reading, joining or training. A stream without new records is not a stall."""
+"""Detect lost impressions, and stalls in reading, joining or training. A stream without new records is not a stall."""
 
 from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
 from trilith.cluster.coordinator.reports import CATCHING_UP, Problem
+from trilith.serving.server.request_counts import sum_counts
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
+    from collections.abc import Iterator, Mapping, Sequence
 
     from trilith.cluster.status_page.snapshot import JobSnapshot
     from trilith.ingest.joiner.status import JoinStatus
@@ -24,10 +25,42 @@ _GUESSES = {
     "compute": "a worker is hung, or its machine is short of CPU",
     "wait": "the worker is waiting for a checkpoint or a shard",
 }
+# Past losses are reported for as long as they exceed this fraction of all impressions.
+_LOST_SHARE = 0.001
+_REMEDIES = {
+    "write failed": "free space on the disk of the events, or check the events service or broker",
+    "queue full": "the events are written too slowly; lower serve.impressions.top or sample",
+    "too large": "send smaller feature values",
+    "invalid": "check the replicas' logs",
+    "too late": "check the clock and the delay of their sender, or raise join.remember",
+    "unusable": "give each a request_id, and an event_ts_us that is not in the future",
+}
 
 
 def of_learning(job: JobSnapshot) -> Iterator[Problem]:
     yield from stalls(job.status.phase, job.workers, job.joining)
+    yield from _of_impressions(job)
+
+
+def _of_impressions(job: JobSnapshot) -> Iterator[Problem]:
+    served = sum_counts(one.counts.requests for one in job.replicas)
+    is_current = bool(job.lately.dropped_impressions)
+    total = served.written_impressions + sum(served.dropped_impressions.values())
+    yield from _dropped("Replicas have", served.dropped_impressions, total, is_current=is_current)
+    if (joined := job.joined) is not None:
+        counts = {"too late": joined.too_late, "unusable": joined.unusable_impressions}
+        yield from _dropped("The joiner has", counts, joined.impressions, is_current=False)
+
+
+def _dropped(
+    subject: str, counts: Mapping[str, int], total: int, *, is_current: bool
+) -> Iterator[Problem]:
+    reasons = sorted(filter(counts.__getitem__, counts), key=counts.__getitem__, reverse=True)
+    lost = sum(counts.values())
+    if reasons and (is_current or lost > _LOST_SHARE * total):
+        listed = ", ".join(f"{reason}: {counts[reason]:,}" for reason in reasons)
+        text = f"{subject} dropped {lost:,} of {total:,} impressions ({listed})"
+        yield Problem("bad" if is_current else "warning", text, _REMEDIES[reasons[0]], "loop")
 
 
 def stalls(
@@ -81,7 +114,12 @@ def _of_workers(workers: Sequence[WorkerHeartbeat]) -> Iterator[Problem]:
 def _of_joining(joining: JoinStatus) -> Iterator[Problem]:
     if joining.fault:
         text = f"Events are not being joined into examples: {joining.fault}"
-        yield Problem("bad", text, "the joiner retries, and no data is lost", "joining")
+        yield Problem(
+            "bad",
+            text,
+            "the joiner retries, and resumes with the events that are stored",
+            "joining",
+        )
     elif joining.stalled_s:
         yield Problem(
             "bad",

@@ -138,11 +138,16 @@ class EventsServer(Running):
 
     def _live(self) -> None:
         self.streams.take_up()
+        is_failing = False
         while not self._stopping.wait(_SIGN_EVERY_S):
             try:
                 self.streams.write_heartbeats()
             except SinkError as error:
-                logger.warning("cannot write a stream's watermark: %s", error)
+                if not is_failing:
+                    logger.warning("cannot write a stream's watermark: %s", error)
+                is_failing = True
+            else:
+                is_failing = False
 
     def _retain(self) -> None:
         while not self._stopping.wait(_RETENTION_S):

@@ -10,6 +10,8 @@ from typing import TYPE_CHECKING
 
 import pyarrow as pa
 
+from trilith.serving.errors import ServingError
+
 if TYPE_CHECKING:
     from collections.abc import Callable
 
@@ -17,18 +19,21 @@ if TYPE_CHECKING:
 
 
 def send_impressions(channel: ProcessChannel, records: pa.RecordBatch) -> None:
-    """Send impressions to the parent process, and wait until it has written them. Raises OSError."""
+    """Send impressions to the parent process, and wait until it has written them.
+
+    Raises OSError if the parent's disk failed, and ServingError if another attempt would be in vain.
+    """
     # Pickle would handle each column in Python, and the parent maps this buffer without a copy.
     sink = pa.BufferOutputStream()
     with pa.ipc.new_stream(sink, records.schema) as writer:
         writer.write_batch(records)
-    channel.send(sink.getvalue())
     try:
+        channel.send(sink.getvalue())
         error = channel.receive()[0]
-    except EOFError:
-        error = "the process that writes impressions has died"
+    except (EOFError, OSError):
+        error = ServingError("the process that writes impressions has died")
     if error is not None:
-        raise OSError(error)
+        raise error
 
 
 def write_impressions(channel: ProcessChannel, append: Callable[[pa.RecordBatch], None]) -> None:
@@ -39,6 +44,6 @@ def write_impressions(channel: ProcessChannel, append: Callable[[pa.RecordBatch]
             try:
                 append(pa.ipc.open_stream(sent).read_next_batch())
             except Exception as rejected:  # noqa: BLE001  # the sending process counts and logs it
-                error = f"{type(rejected).__name__}: {rejected}"
+                error = (OSError if hasattr(rejected, "errno") else ServingError)(str(rejected))
             channel.send(error)
     channel.end()

@@ -19,6 +19,7 @@ import pyarrow.types as pt
 import xxhash
 
 from trilith.base.clock import SystemClock
+from trilith.base.errors import PortableError
 from trilith.base.stopwatch import Stopwatch
 from trilith.model.arrow import take
 from trilith.model.packed import members_of, pack
@@ -70,11 +71,20 @@ _BUSY, _BUSY_GATHER_S = 4, 0.1
 _CLOSE_S = 5.0
 # How often responses that wait for a receipt are checked for their timeout.
 _POLL_S = 0.25
+# A write that the disk rejects is repeated at this interval, for as long as clients retry their events.
+_AGAIN_S, _RETRY_S = 0.5, 180.0
+# A failed write is logged unless another failed within this time.
+_QUIET_S = 600.0
+# The reasons for dropping impressions.
+QUEUE_FULL, WRITE_FAILED, TOO_LARGE, INVALID = "queue full", "write failed", "too large", "invalid"
 
 
 @dataclass(frozen=True, slots=True)
 class ImpressionSink:
-    """The destination of impressions. append() writes records and may block."""
+    """The destination of impressions. append() writes records and may block.
+
+    It is called again after an error that has an `errno`, which is a fault of the disk. Other errors are final.
+    """
 
     settings: ImpressionSettings
     append: Callable[[pa.RecordBatch], None]
@@ -87,6 +97,8 @@ class _Responded(NamedTuple):
     size: int  # approximate bytes of its records
     will_report: bool
     more: Mapping[str, Any]
+    known: tuple[ServedFeatures, ...]  # of all served models; the responding model is last
+    records: int
 
 
 class ImpressionLog:
@@ -102,15 +114,17 @@ class ImpressionLog:
         new_id: Callable[[], str] = lambda: uuid.uuid4().hex,
         clock: Clock | None = None,
     ) -> None:
-        """Start the writer thread. Records are lost if `sink` raises. `new_id` generates request IDs."""
+        """Start the writer thread. `new_id` generates request IDs."""
         self._settings = sink.settings
         self._append = sink.append
         self._metrics = metrics
         self._new_id = new_id
         self._waiting: deque[_Responded] = deque()
         self._held = AwaitedReceipts[_Responded]()
+        self._clock = clock or SystemClock()
         # A process that was paused has not yet read the receipts that arrived during the pause.
-        self._attention = Stopwatch(clock or SystemClock())
+        self._attention = Stopwatch(self._clock)
+        self._is_failing, self._failed_s = False, float("-inf")
         self._counting = threading.Lock()
         self._bytes = 0
         self._first_sizes: list[int] = []
@@ -128,11 +142,13 @@ class ImpressionLog:
         *,
         will_report: bool = False,
         more: Mapping[str, Any] = MappingProxyType({}),
+        others: Iterable[ServedFeatures] = (),
     ) -> str:
         """Queue a response's shown candidates for logging, subject to sampling, and return the request ID.
 
         will_report: Log all candidates, because the client will report which of them it showed.
         more: Further columns, each with a value for each candidate. NaN is missing, and a matrix is packed.
+        others: The features that the other served models would have filled in. Read only for sampled requests.
         Raises TooLateError if the client has stopped waiting, so that no response is sent without being
         logged.
         """
@@ -146,24 +162,28 @@ class ImpressionLog:
             raise TooLateError
         receipt = _receipt_of(caller)
         context, candidates = query.sizes()
-        if prediction.known is not None:
-            candidates += prediction.known.nbytes
-        candidates += sum(getattr(one, "nbytes", 0) for one in more.values())
+        known = (*others, *(() if prediction.known is None else (prediction.known,)))
+        candidates += sum(getattr(one, "nbytes", 0) for one in (*known, *more.values()))
         context += len(request_id)
-        size = candidates + context * (query.size if will_report else shown)
-        is_too_much = candidates // query.size + context > _LONGEST_BYTES
+        records = query.size if will_report else shown
+        size = candidates + context * records
+        if candidates // query.size + context > _LONGEST_BYTES or size > _MOST_BYTES:
+            self._metrics.observe_drop(TOO_LARGE, records)
+            return request_id
         with self._counting:
-            is_too_much |= len(self._waiting) + len(self._held) >= _MOST_WAITING
+            is_too_much = len(self._waiting) + len(self._held) >= _MOST_WAITING
             is_too_much |= self._bytes + size > _MOST_BYTES
             if not is_too_much:
                 self._bytes += size
-                responded = _Responded(request_id, query, prediction, size, will_report, more)
+                responded = _Responded(
+                    request_id, query, prediction, size, will_report, more, known, records
+                )
                 if receipt is None:
                     self._waiting.append(responded)
                 else:
                     self._discard(self._held.hold(receipt, responded, self._attention.look()))
         if is_too_much:
-            self._metrics.impressions_dropped.inc(query.size)
+            self._metrics.observe_drop(WRITE_FAILED if self._is_failing else QUEUE_FULL, records)
             return request_id
         if not self._there.is_set():
             self._there.set()
@@ -184,6 +204,8 @@ class ImpressionLog:
         self._closed.set()
         self._there.set()
         self._thread.join(_CLOSE_S)
+        if self._thread.is_alive() or self._is_failing:
+            logger.warning("the server stops although its last impressions are not written")
 
     def _is_in_sample(self, request_id: str) -> bool:
         share = self._settings.sample
@@ -234,16 +256,16 @@ class ImpressionLog:
                     self._bytes -= sum(one.size for one in responded)
 
     def _write_all(self, responded: Sequence[_Responded]) -> None:
+        left = sum(one.records for one in responded)
         try:
             self._check_slates(responded)
             for records in impressions(responded, self._settings):
                 self._write(records)
+                left -= records.num_rows
         except Exception:
             # One bad request must not stop later impressions from being written.
-            logger.exception(
-                "cannot build the impressions of %d requests; dropping them", len(responded)
-            )
-            self._metrics.impressions_dropped.inc(sum(one.query.size for one in responded))
+            logger.exception("cannot build %d impressions; dropping them", left)
+            self._metrics.observe_drop(INVALID, left)
 
     def _check_slates(self, responded: Sequence[_Responded]) -> None:
         """Warn once if the sizes of the first requests contradict the model's statistics."""
@@ -261,13 +283,30 @@ class ImpressionLog:
             )
 
     def _write(self, records: pa.RecordBatch) -> None:
-        try:
-            self._append(records)
-        except Exception:
-            logger.exception("cannot write %d impressions; dropping them", records.num_rows)
-            self._metrics.impressions_dropped.inc(records.num_rows)
-        else:
-            self._metrics.impressions.inc(records.num_rows)
+        """Write records, and retry while the disk fails. Later requests wait in the queue meanwhile."""
+        until_s = self._clock.monotonic_s() + _RETRY_S
+        while True:
+            try:
+                self._append(records)
+            except Exception as error:  # noqa: BLE001  # it is logged and counted
+                now_s = self._clock.monotonic_s()
+                if now_s >= self._failed_s + _QUIET_S:
+                    _log_failure(error)
+                self._is_failing, self._failed_s = True, now_s
+                if not hasattr(error, "errno") or now_s >= until_s or self._closed.is_set():
+                    self._metrics.observe_drop(WRITE_FAILED, records.num_rows)
+                    return
+                self._closed.wait(_AGAIN_S)
+            else:
+                self._is_failing = False
+                self._metrics.impressions.inc(records.num_rows)
+                return
+
+
+def _log_failure(error: Exception) -> None:
+    message = "cannot write impressions: %s. The job's status counts any that are lost"
+    is_expected = isinstance(error, OSError | PortableError)
+    logger.error(message, error, exc_info=None if is_expected else error)
 
 
 def _receipt_of(caller: Caller) -> str | None:
@@ -283,8 +322,8 @@ def impressions(
     """Yield a record for each shown candidate, best first, batching requests that have the same columns."""
     alike: dict[tuple[object, ...], list[_Responded]] = defaultdict(list)
     for one in responded:
-        explores, known = one.prediction.slate is not None, one.prediction.known
-        kind = explores, one.will_report, None if known is None else id(known.spec), *one.more
+        explores, specs = one.prediction.slate is not None, (id(own.spec) for own in one.known)
+        kind = explores, one.will_report, *specs, *one.more
         query = one.query
         if isinstance(query, WireRequest):
             alike[query.columns, kind].append(one)
@@ -329,8 +368,7 @@ def _batch(responded: Sequence[_Responded], settings: ImpressionSettings) -> pa.
         chosen[PLANNED] = chosen[POSITION].fill_null(-1)
         of, order = np.repeat(np.arange(len(responded)), sizes), np.arange(len(scores))
     columns: dict[str, Any] = _given([one.query for one in responded], of, order, firsts)
-    known = [one.prediction.known for one in responded if one.prediction.known is not None]
-    if known:
+    for known in zip(*(one.known for one in responded), strict=True):
         # Log the values that the model saw, which were computed over all candidates, shown or not.
         served = ServedFeatures.selected(known, order).columns()
         replaced = {member for name in served for member in members_of(name)}

@@ -12,10 +12,12 @@ from prometheus_client import CollectorRegistry, Counter, Gauge, Histogram
 from trilith.base.rpc.listening import PortUnavailableError
 from trilith.serving.errors import ServerStartError
 from trilith.serving.server.request_counts import (
+    DROPPED,
     LATENCY,
     LATENCY_BUCKETS_S,
     REQUESTS,
     UNUSED,
+    WRITTEN,
     request_counts,
 )
 
@@ -83,13 +85,19 @@ class ServingMetrics:
             registry=self.registry,
         )
         self.impressions = Counter(
-            "trilith_serving_impressions",
+            WRITTEN,
             "Impressions that were written to the impression stream.",
             registry=self.registry,
         )
-        self.impressions_dropped = Counter(
+        self._dropped = Counter(
             "trilith_serving_impressions_dropped",
             "Impressions that were dropped because the queue was full or the stream could not be written.",
+            registry=self.registry,
+        )
+        self._dropped_by_reason = Counter(
+            DROPPED,
+            "Impressions that were dropped, by reason.",
+            ("reason",),
             registry=self.registry,
         )
         self.impressions_unused = Counter(
@@ -142,9 +150,15 @@ class ServingMetrics:
         """Record a prediction's numbers of candidates and unknown feature IDs."""
         self._predictions.append((candidates, unknown_fids))
 
+    def observe_drop(self, reason: str, impressions: int) -> None:
+        """Record impressions that will not be written."""
+        self._dropped.inc(impressions)
+        self._dropped_by_reason.labels(reason).inc(impressions)
+
     def requests(self) -> RequestCounts:
         self._count()
-        counted = (self._requests, self._latency, self.impressions_unused)
+        logged = (self.impressions, self.impressions_unused, self._dropped_by_reason)
+        counted = (self._requests, self._latency, *logged)
         families = (family for one in counted for family in one.collect())
         return request_counts(sample[:3] for family in families for sample in family.samples)
 

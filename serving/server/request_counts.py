@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from bisect import bisect_left
+from collections import Counter
 from dataclasses import dataclass, field
 from itertools import accumulate
 from typing import TYPE_CHECKING
@@ -18,7 +19,8 @@ LATENCY_BUCKETS_S = (
 OK = "OK"
 
 REQUESTS, LATENCY = "trilith_serving_requests", "trilith_serving_latency_seconds"
-UNUSED = "trilith_serving_impressions_unused"
+WRITTEN, UNUSED = "trilith_serving_impressions", "trilith_serving_impressions_unused"
+DROPPED = "trilith_serving_impressions_dropped_by_reason"
 
 
 @dataclass(frozen=True, slots=True)
@@ -28,12 +30,15 @@ class RequestCounts:
     by_code: Counts by gRPC status. total_s: The sum of their latencies.
     by_latency: Non-cumulative counts per LATENCY_BUCKETS_S bucket plus overflow, or empty if none were timed.
     unused_impressions: Impressions discarded because the response was not used, including Recommend's.
+    written_impressions, dropped_impressions: The other impressions. Dropped ones are counted by reason.
     """
 
     by_code: Mapping[str, int] = field(default_factory=dict)
     by_latency: tuple[int, ...] = ()
     total_s: float = 0.0
     unused_impressions: int = 0
+    written_impressions: int = 0
+    dropped_impressions: Mapping[str, int] = field(default_factory=dict)
 
     @property
     def responded(self) -> int:
@@ -52,7 +57,10 @@ class RequestCounts:
         if min((*by_code.values(), *by_latency), default=0) < 0:
             return self
         unused = self.unused_impressions - before.unused_impressions
-        return RequestCounts(by_code, by_latency, self.total_s - before.total_s, unused)
+        written = self.written_impressions - before.written_impressions
+        dropped = Counter(self.dropped_impressions) - Counter(before.dropped_impressions)
+        total_s = self.total_s - before.total_s
+        return RequestCounts(by_code, by_latency, total_s, unused, written, dict(dropped))
 
     def percentile_s(self, percent: float) -> float | None:
         """Estimate a latency percentile from the buckets, or return None if there were no requests."""
@@ -73,10 +81,14 @@ def request_counts(samples: Iterable[tuple[str, Mapping[str, str], float]]) -> R
     """Build RequestCounts from a server's Prometheus (name, labels, value) samples."""
     by_code: dict[str, int] = {}
     upto: dict[float, int] = {}
-    total_s, unused = 0.0, 0
+    total_s, unused, written, dropped = 0.0, 0, 0, Counter[str]()
     for name, labels, value in samples:
         if name == f"{UNUSED}_total":
             unused += int(value)
+        elif name == f"{WRITTEN}_total":
+            written += int(value)
+        elif name == f"{DROPPED}_total":
+            dropped[labels["reason"]] += int(value)
         if labels.get("method") != "Predict":
             continue
         if name == f"{REQUESTS}_total":
@@ -92,6 +104,8 @@ def request_counts(samples: Iterable[tuple[str, Mapping[str, str], float]]) -> R
         tuple(here - below for here, below in zip(counts, [0, *counts], strict=False)),
         total_s,
         unused,
+        written,
+        dict(dropped),
     )
 
 
@@ -99,12 +113,14 @@ def sum_counts(counts: Iterable[RequestCounts]) -> RequestCounts:
     """Sum the request counts of several servers."""
     by_code: dict[str, int] = {}
     by_latency = [0] * (len(LATENCY_BUCKETS_S) + 1)
-    total_s, unused = 0.0, 0
+    total_s, unused, written, dropped = 0.0, 0, 0, Counter[str]()
     for one in counts:
+        written += one.written_impressions
+        dropped.update(one.dropped_impressions)
         unused += one.unused_impressions
         for code, n in one.by_code.items():
             by_code[code] = by_code.get(code, 0) + n
         for place, n in enumerate(one.by_latency):
             by_latency[place] += n
         total_s += one.total_s
-    return RequestCounts(by_code, tuple(by_latency), total_s, unused)
+    return RequestCounts(by_code, tuple(by_latency), total_s, unused, written, dict(dropped))

@@ -2,15 +2,22 @@
 
 from __future__ import annotations
 
+import errno
 import threading
 from typing import TYPE_CHECKING, Any
 
 import pyarrow as pa
 import pytest
 
+from tests.conditions import until
 from tests.serving.world import DEADLINE_S, make_world
+from trilith.base.process_channel import ProcessChannel
+from trilith.ingest.errors import LogWriteError, RecordsError
 from trilith.serving.client import PredictClient
 from trilith.serving.config import ImpressionSettings
+from trilith.serving.errors import ServingError
+from trilith.serving.multiprocess.impression_channel import send_impressions, write_impressions
+from trilith.serving.server import impressions
 from trilith.serving.server.impressions import ImpressionSink
 from trilith.serving.server.server import PredictServer
 
@@ -22,6 +29,7 @@ if TYPE_CHECKING:
 pytestmark = pytest.mark.system
 
 CONTEXT = {"user_id": 7, "position": 5}
+FULL = LogWriteError("events", OSError(errno.ENOSPC, "No space left on device"))
 
 
 def ask(
@@ -91,6 +99,73 @@ def test_a_stream_that_cannot_be_written_costs_no_answer_and_is_counted() -> Non
     assert dropped == 3
 
 
+def test_a_full_disk_is_retried_within_the_queue_limit_and_logged_once(monkeypatch, caplog) -> None:
+    monkeypatch.setattr(impressions, "_AGAIN_S", 0.001)
+    monkeypatch.setattr(impressions, "_MOST_WAITING", 1)
+    world, written, failures, has_space = make_world(), [], [], threading.Event()
+
+    def append(records: pa.RecordBatch) -> None:
+        if not has_space.is_set():
+            failures.append(records)
+            raise FULL
+        written.extend(records["request_id"].to_pylist())
+
+    sink = ImpressionSink(ImpressionSettings(top=2), append)
+    with (
+        PredictServer(world.predictor, world.clock, impressions=sink) as server,
+        PredictClient(server.target, timeout_s=DEADLINE_S, receipts=False) as client,
+    ):
+        for request in "abc":
+            client.predict(CONTEXT, [{"item_id": n} for n in range(5)], request_id=request)
+            until(lambda: len(failures) > 2, "a retry")
+        has_space.set()
+        until(lambda: len(written) == 4, "the writes")
+    assert written == [*"aabb"]
+    counts = server.requests()
+    assert (counts.written_impressions, counts.dropped_impressions) == (4, {"write failed": 2})
+    [logged] = [one for one in caplog.records if one.name == impressions.logger.name]
+    assert "free some disk space" in logged.message
+    assert not logged.exc_info
+
+
+@pytest.mark.parametrize(("error", "attempts"), [(FULL, 3), (RecordsError("too wide"), 1)])
+def test_a_write_is_given_up_at_its_deadline_or_if_it_cannot_succeed(
+    monkeypatch, error, attempts
+) -> None:
+    monkeypatch.setattr(impressions, "_AGAIN_S", 0.001)
+    world, failures = make_world(), []
+
+    def append(records: pa.RecordBatch) -> None:
+        failures.append(records)
+        world.clock.advance_s(60.0)
+        raise error
+
+    sink = ImpressionSink(ImpressionSettings(), append)
+    with (
+        PredictServer(world.predictor, world.clock, impressions=sink) as server,
+        PredictClient(server.target, timeout_s=DEADLINE_S) as client,
+    ):
+        client.predict(CONTEXT, [{"item_id": 1}])
+        until(lambda: server.requests().dropped_impressions == {"write failed": 1}, "the drop")
+    assert len(failures) == attempts
+
+
+@pytest.mark.parametrize(
+    ("error", "raised"), [(FULL, OSError), (RecordsError("wide"), ServingError)]
+)
+def test_a_serving_process_learns_whether_to_retry(error, raised) -> None:
+    def append(records: pa.RecordBatch) -> None:
+        raise error
+
+    ours, end = ProcessChannel.pair()
+    parent = threading.Thread(target=write_impressions, args=(ProcessChannel(end), append))
+    parent.start()
+    with pytest.raises(raised, match=str(error)):
+        send_impressions(ours, pa.record_batch({"item": [1]}))
+    ours.end()
+    parent.join()
+
+
 def test_a_long_text_that_would_be_written_with_each_candidate_is_dropped_and_counted() -> None:
     world, written = make_world(), list[pa.RecordBatch]()
     sink = ImpressionSink(ImpressionSettings(), written.append)
@@ -111,3 +186,4 @@ def test_a_long_text_that_would_be_written_with_each_candidate_is_dropped_and_co
     assert {row["request_id"] for batch in written for row in batch.to_pylist()} == {"short"}
     dropped = server.metrics.registry.get_sample_value("trilith_serving_impressions_dropped_total")
     assert dropped == 3_002
+    assert server.requests().dropped_impressions == {"too large": 3_002}

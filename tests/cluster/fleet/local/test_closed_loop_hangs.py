@@ -3,16 +3,20 @@
 from __future__ import annotations
 
 import threading
+from contextlib import nullcontext
 from dataclasses import replace
 
 import pytest
 
 from tests.conditions import until
 from tests.e2e.plans import Job, plan_of
+from tests.ingest.joiner.streams import ListSink
+from tests.ingest.joiner.test_process import SPECS, plan_for
 from trilith.base.clock import ManualClock
 from trilith.cluster.fleet import closed_loop
 from trilith.cluster.fleet.closed_loop import ClosedLoop
-from trilith.ingest.errors import SourceError
+from trilith.ingest.errors import JoinStoreError, SourceError
+from trilith.ingest.joiner.store import JoinStore
 
 
 @pytest.mark.system
@@ -34,3 +38,24 @@ def test_a_joiner_that_cannot_open_its_streams_is_told_of(monkeypatch: pytest.Mo
     finally:
         answers.set()
         loop.close()
+
+
+@pytest.mark.system
+def test_a_disk_that_stays_full_is_reported_once(monkeypatch, tmp_path) -> None:
+    failures, messages = [], []
+
+    def commit(*given, **named) -> None:
+        failures.append(given)
+        raise JoinStoreError("the disk is full")
+
+    monkeypatch.setattr(closed_loop, "_PAUSE_S", 0.0)
+    monkeypatch.setattr(JoinStore, "commit", commit)
+    join = plan_for(tmp_path, 1, SPECS[0], ListSink())
+    plan = replace(plan_of(Job()), open_join=lambda: nullcontext(join))
+    loop = ClosedLoop(plan, ManualClock(1 << 50), messages.append)
+    try:
+        loop.start()
+        until(lambda: len(failures) >= 3, "two retries")
+    finally:
+        loop.close()
+    assert messages == ["the joiner has stalled: the disk is full; retrying"]
