@@ -54,9 +54,10 @@ class CountingEnricher(Enricher):
 def read_packed(rows: InputRows, names: tuple[str, ...], out: F32) -> None:
     """Copy the values with these names from the rows' packed columns to `out`, and reject invalid rows.
 
-    Another model may have logged other values, of which those that both models use are copied.
+    Another model may have logged other values, of which those that both models use are copied. The column
+    with exactly these names takes precedence.
     """
-    for name in rows.names:
+    for name in sorted(rows.names, key=lambda one: members_of(one) == names):
         members = members_of(name)
         if not members or {*members}.isdisjoint(names) or not rows.says(name):
             continue

@@ -55,7 +55,7 @@ def with_given_histories(spec: FeatureSpec, batch: Batch, query: Query, pull: Pu
     columns = dict(batch.columns)
     for histories in (one for one in spec.enrichers if isinstance(one, Histories)):
         for one in histories.features:
-            if query.guest and one.by == user_histories(spec)[0].by:
+            if query.guest and any(one.by == own.by for own in user_histories(spec)[:1]):
                 guest = guest_fids(spec, query.guest)
                 merged = histories.merged(one, np.append(columns[one.by].fids[:1], guest), pull)
                 columns[one.name] = merged.take(np.zeros(batch.size, np.int64))

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
@@ -125,6 +125,16 @@ def read_query(request: pb.PredictRequest, rules: QueryRules, now_us: int) -> Qu
     candidates[_COUNT] = pa.nulls(size)
     time_us = _event_time(request, now_us)
     return Query(_batch(candidates), _batch(context), time_us, rules.max_ids, histories=histories)
+
+
+def with_fields(query: Query, fields: Iterable[str]) -> Query:
+    """Return the query with a missing value for each of these fields that it lacks."""
+    context: dict[str, Any] = dict.fromkeys(fields, pa.nulls(1))
+    context = {
+        name: one for name, one in context.items() if name not in query.candidates.schema.names
+    }
+    context.update(zip(query.context.schema.names, query.context.columns, strict=True))
+    return replace(query, context=_batch(context))
 
 
 def checked_size(size: int, max_candidates: int) -> int:

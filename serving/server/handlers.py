@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 import threading
 import uuid
+from contextlib import suppress
 from dataclasses import replace
 from typing import TYPE_CHECKING, TypeVar, TypeVarTuple
 
@@ -23,17 +24,23 @@ from trilith.serving.exploration.policies import Explore, SlateRequest
 from trilith.serving.predict.cells import WireRequest
 from trilith.serving.predict.fast_path import FastPathReader
 from trilith.serving.predict.inputs import TYPES
-from trilith.serving.predict.query import read_query, rules_of
-from trilith.serving.prediction import ResponseWriter, explain_response_of, version_message
+from trilith.serving.predict.query import read_query, rules_of, with_fields
+from trilith.serving.prediction import (
+    ResponseWriter,
+    ServedFeatures,
+    explain_response_of,
+    version_message,
+)
 from trilith.serving.recommend.recommender import recommender_of
 from trilith.serving.recommend.request_rules import context_of
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Collection
+    from collections.abc import Callable, Collection, Iterator
 
     from prometheus_client import Counter
 
     from trilith.base.clock import Clock
+    from trilith.model.batch import Batch
     from trilith.serving.config import RecommendSettings
     from trilith.serving.predict.inputs import InputField
     from trilith.serving.predict.predictor import Predictor
@@ -111,6 +118,8 @@ class ModelHandlers:
             and not predictor.spec.computed
         )
         self._served = repr(predictor.name)
+        # The other served models that fill in features which this model lacks.
+        self._others: list[ModelHandlers] = []
         self._answers: Counter | None = None  # not counted while there is only one model
         # An explanation takes as long as dozens of predictions, so it has a separate lock.
         self._explaining = threading.Lock()
@@ -151,6 +160,36 @@ class ModelHandlers:
         self._rules = replace(self._rules, also=also, histories=histories - also)
         self._served = ", ".join(repr(one.name) for one in models)
         self._answers = self._metrics.answers.labels(self.name) if len(models) > 1 else None
+        logged, others = self._filled_in(), []
+        for one in models:
+            is_sourced = one.recommender is not None and one.recommender.is_sourced
+            if not is_sourced and not (names := one._filled_in()) <= logged:  # noqa: SLF001
+                logged |= names
+                others.append(one)
+        self._others = others
+
+    def _filled_in(self) -> set[str]:
+        return {one.name for own in self._predictor.spec.enrichers for one in own.features}
+
+    def _features_of_others(self, query: Query | WireRequest) -> Iterator[ServedFeatures]:
+        """Yield the features that other models would have filled in, because they train on the impressions too."""
+        for one in self._others:
+            # Another model's fault must not fail the request. That model then trains on missing values.
+            with suppress(ServingError):
+                batch = one._batch_of(query)  # noqa: SLF001
+                yield ServedFeatures(one._predictor.spec, batch.columns, batch.dense)  # noqa: SLF001
+
+    def _batch_of(self, query: Query | WireRequest) -> Batch:
+        """Return this model's inputs for a request that another model has parsed."""
+        predictor = self._predictor
+        if not isinstance(query, WireRequest):
+            return predictor.batch_of(with_fields(query, predictor.fields))
+        own, time_us = self.decode(query.body), query.event_ts_us or 0
+        if self._direct is not None and isinstance(own, WireRequest):
+            features = self._direct.features(own, time_us)
+            if features is not None:
+                return predictor.completed(features.batch(predictor.spec.layout))
+        return predictor.batch_of(self._query(own, time_us))
 
     def warm_up_model(self, *, once: bool = False) -> None:
         """Warm up every prediction path so that no request waits for compilation. Needs a ready replica.
@@ -222,7 +261,12 @@ class ModelHandlers:
                 if isinstance(query, WireRequest) and query.event_ts_us is None:
                     query = query._replace(event_ts_us=now_us)
                 request_id = self._impressions.offer(
-                    query, found, request_id, caller, will_report=request.will_report
+                    query,
+                    found,
+                    request_id,
+                    caller,
+                    will_report=request.will_report,
+                    others=self._features_of_others(query),
                 )
         finally:
             self.turns.release()
@@ -269,6 +313,7 @@ class ModelHandlers:
                 caller,
                 will_report=request.will_report,
                 more=best.logged,
+                others=self._features_of_others(best.query),
             )
         if self._answers is not None:
             self._answers.inc()

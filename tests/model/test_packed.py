@@ -44,6 +44,11 @@ def test_a_model_reads_what_it_shares_with_any_layout_and_with_named_columns():
     np.testing.assert_array_equal(found.dense, [[1, 2], [4, NAN], [NAN, 7], [NAN, NAN]])
 
 
+def test_a_model_prefers_its_own_column_to_that_of_another_served_model():
+    other = {packed_name([B.name, C.name]): pack(np.array([[8, 9]], np.float32))}
+    assert extracted((A, B), logged([A, B], [[1, 2]], **other)).dense.tolist() == [[1, 2]]
+
+
 def test_a_job_selects_one_column_for_all_its_statistics():
     records = logged([A, B], [[1, 2]], other=[0])
     name = records.schema.names[1]

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import threading
 from dataclasses import dataclass, replace
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 import grpc
@@ -13,6 +14,7 @@ import pytest
 from tests.serving.world import (
     CONTEXT,
     DEADLINE_S,
+    DIM,
     MODEL,
     SEED,
     SPEC,
@@ -24,6 +26,11 @@ from tests.serving.world import (
     make_model,
 )
 from trilith.model.features import Categorical, FeatureSpec
+from trilith.model.features.statistic import CounterKey, Statistic
+from trilith.model.features.statistics import Statistics
+from trilith.model.models.registry import build_model
+from trilith.model.packed import unpacked
+from trilith.ps.block.block import DenseDelta
 from trilith.serving import predict_pb2 as pb
 from trilith.serving.client import PredictClient
 from trilith.serving.config import ImpressionSettings
@@ -169,6 +176,46 @@ def test_impressions_have_what_every_model_reads(world: World) -> None:
             client.predict({**CONTEXT, "region": "north"}, TWO, model=name)
     rows = [row for batch in written for row in batch.to_pylist()]
     assert [(row["user_id"], row["region"]) for row in rows] == [(3, "north")] * 4
+
+
+def counting(world: World, name: str, key: str | None) -> Predictor:
+    """Return a model of users and items, with a view count of `key`, which no ID has had yet."""
+    features = (Categorical("user", "user_id", 1), Categorical("item", "item_id", 3))
+    spec = FeatureSpec((*features, Categorical(name, f"only_{name}", 4)))
+    if key is not None:
+        count = Statistic(CounterKey((key,)), "count", "view", 60)
+        statistics = Statistics((CounterKey((key,)),), (count,), ("click",), (60,))
+        spec = FeatureSpec((*spec.features, count), enrichers=(statistics,))
+    make = partial(build_model, "fm", spec.layout, {"dim": DIM})
+    shapes, none = make().dense_shapes(), np.zeros(0, np.float32)
+    stores = {TABLE: lambda: TableStore(TABLE_SPEC, seed=SEED)}
+    replica = Replica(name, stores, world.clock, dense=shapes)
+    dense = {own: DenseDelta(np.zeros(one.shape, np.float32), none) for own, one in shapes.items()}
+    replica.apply(replace(block(1, base=True), model=name, dense=dense))
+    predictor = Predictor(spec, make, replica, world.clock, name=name)
+    predictor.pull = lambda fids: {
+        table: np.zeros((len(own), statistics.width), np.float32) for table, own in fids.items()
+    }
+    return predictor
+
+
+@pytest.mark.parametrize("key", [None, "user"])
+@pytest.mark.parametrize("more", [{}, {f"only_{MODEL}": "x"}], ids=["fast path", "general path"])
+def test_impressions_have_the_statistics_of_every_model(world: World, key, more) -> None:
+    live, challenger = counting(world, MODEL, "item"), counting(world, CANDIDATE, key)
+    written: list[pa.RecordBatch] = []
+    sink = ImpressionSink(ImpressionSettings(top=1), written.append)
+    with (
+        PredictServer(live, world.clock, impressions=sink) as server,
+        PredictClient(server.target, timeout_s=DEADLINE_S) as client,
+    ):
+        server.serve([server.prepare(challenger)], TrafficSplit(MODEL))
+        for name in (MODEL, CANDIDATE):
+            client.predict({"user_id": 3, **more}, TWO, model=name)
+    rows = [row for batch in written for row in unpacked(batch).to_pylist()]
+    names = [*live.spec.counted_names, *challenger.spec.counted_names]
+    no_views = 127.0  # a count is logged as log2(1 + count) + 127
+    assert [[row.get(name) for name in names] for row in rows] == [[no_views] * len(names)] * 2
 
 
 def requesting(ask: Callable[[int], Any], done: threading.Event, errors: list[Exception]) -> None:
