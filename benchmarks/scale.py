@@ -184,7 +184,10 @@ class ScaleRun:
             "features": [{"name": name, "kind": "categorical"} for name in _FEATURES],
             "model": {"kind": "fm"},
             "tables": {"default": {"served_as": self._served_as}},
-            "train": {"shards": 2},
+            "train": {
+                "shards": 2,
+                "memory": "1024GiB",
+            },  # no limit, because the benchmark measures the peak
             "store": {"url": str(self._folder / "store")},
             "serve": {"listen": "127.0.0.1:0", "replicas": 2},
             "admin": {"listen": self._address},

@@ -22,7 +22,7 @@ from trilith.base.errors import JobBusyError, PsError
 from trilith.base.fingerprint import code_fingerprint
 from trilith.cluster.coordinator.pace import beat_s
 from trilith.cluster.coordinator.stream_state import state_in
-from trilith.cluster.fleet.ray import ray_fleet
+from trilith.cluster.fleet.ray import ray_fleet, watch
 from trilith.cluster.fleet.ray.coordination import ActorCoordination
 from trilith.cluster.fleet.ray.coordinator import CoordinatorActor
 from trilith.ps.messages import Push
@@ -133,7 +133,7 @@ class SimulatedWorker:
         self._stages = Stages(clock)
         self.heartbeats = HeartbeatThread(
             _identity(number),
-            _PatientCoordination(plan.name, clock),
+            _PatientCoordination(plan.name, clock, plan.cluster.hang_timeout_s),
             clock,
             self._stages,
             beat_s(plan.cluster.workers),
@@ -209,7 +209,8 @@ def run_workers(plan: Plan, began_s: float, stop: threading.Event) -> None:
 
 
 def _run_replica(plan: Plan, number: int, stop: threading.Event) -> None:
-    coordination, heartbeat = _PatientCoordination(plan.name, SystemClock()), _replica(plan, number)
+    coordination = _PatientCoordination(plan.name, SystemClock(), plan.cluster.hang_timeout_s)
+    heartbeat = _replica(plan, number)
     while not stop.wait(REPLICA_BEAT_S):
         with suppress(JobBusyError):
             coordination.replica_heartbeat(heartbeat)
@@ -306,6 +307,7 @@ class MeasuredCoordinator(CoordinatorActor):
             return _CrowdHandle(crowd, name.partition(".")[2])
 
         setattr(ray_fleet, "make_member", find)  # noqa: B010
+        setattr(watch, "process_of", lambda _: None)  # noqa: B010
         super().__init__(*args)
 
     def usage(self) -> dict[str, float]:

@@ -1,4 +1,4 @@
-"""Check that the memory that a job reserves for each replica can hold its model."""
+"""Fit a job's model into the memory of its replicas, and of the machines that its processes share."""
 
 from __future__ import annotations
 
@@ -10,10 +10,36 @@ from trilith.ps.table.memory import row_bytes, rows_budget
 from trilith.serving.replica.row_store import ServingTable
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping
+    from collections.abc import Iterable, Mapping, Sequence
 
     from trilith.job.plan import Plan
     from trilith.job.schema.document import ErrorLocations
+
+# A process without rows (docs/guides/sizing.md).
+_EMPTY_PROCESS_BYTES = 300_000_000
+
+
+def shared_rows_budget(
+    plan: Plan, shards: int, machines: Iterable[tuple[int, Sequence[str]]]
+) -> int | None:
+    """Return the bytes of rows per shard that all machines can hold, or None if the shards decide alone.
+
+    machines: The memory of each machine, and the roles of the job's processes on it.
+    """
+    if plan.cluster.resources.shard.memory_bytes:
+        return None
+    spec, parts = plan.shards[0], plan.serve.parts
+    served = (one for one in spec.tables if one.is_served)
+    # The mix of tables is unknown, so assume the one that is largest in a replica.
+    ratios = [ServingTable(one, spec.seed).row_bytes / row_bytes(one) for one in served]
+    budgets = []
+    for memory_bytes, roles in machines:
+        in_replicas = roles.count("replica") * max(ratios, default=0) * shards / parts
+        if (copies := roles.count("shard") + in_replicas) and [*roles] != ["shard"]:
+            left = max(memory_bytes - _EMPTY_PROCESS_BYTES * (len(roles) - 1), memory_bytes // 4)
+            peak = _reload_peak(parts, shards) if in_replicas else 1.0
+            budgets.append(math.ceil(rows_budget(left, peak) / copies))
+    return min(budgets, default=None)
 
 
 def check_replica_memory(plan: Plan, stored: Mapping[str, int], errors: ErrorLocations) -> None:
@@ -34,8 +60,7 @@ def check_replica_memory(plan: Plan, stored: Mapping[str, int], errors: ErrorLoc
     model = max(now, most if most < math.inf else 0)
 
     def room(parts: int) -> int:
-        # After a shard fails, all replicas reload their rows of it at once, while they serve the old ones.
-        return rows_budget(needs.replica.memory_bytes or 0, 1 + min(parts / cluster.shards, 1))
+        return rows_budget(needs.replica.memory_bytes or 0, _reload_peak(parts, cluster.shards))
 
     if model > room(parts := plan.serve.parts) * parts:
         enough = math.ceil(model / room(cluster.shards))
@@ -46,3 +71,8 @@ def check_replica_memory(plan: Plan, stored: Mapping[str, int], errors: ErrorLoc
             f"{'has' if model == now else 'can grow to'} {size(model)}; raise this memory, set serve.parts "
             f"to {enough}, or shrink the model with served_as or train.memory",
         )
+
+
+def _reload_peak(parts: int, shards: int) -> float:
+    """Return a replica's memory while it serves its rows and reloads one shard, as a multiple of its rows."""
+    return 1 + min(parts / shards, 1)

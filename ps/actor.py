@@ -64,6 +64,7 @@ class ShardActor:
         clock, access = SystemClock(), spec.access
         self._stopped = threading.Event()
         memory_bytes = min(filter(None, (spec.memory_bytes, memory_limit_bytes())))
+        rows_bytes = min(filter(None, (spec.limits.rows_bytes, rows_budget(memory_bytes))))
         self._host = ShardServer(
             spec.instance,
             open_store=lambda: open_location(spec.store),
@@ -72,7 +73,7 @@ class ShardActor:
             ),
             clock=clock,
             node=f"{socket.gethostname()} ({ip})",
-            limits=replace(spec.limits, rows_bytes=rows_budget(memory_bytes)),
+            limits=replace(spec.limits, rows_bytes=rows_bytes),
         )
         self._server = ShardDataServer(
             self._host, token=access.token, tls=access.tls, host=spec.listen or ip

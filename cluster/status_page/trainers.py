@@ -75,7 +75,7 @@ def _of_trainer(status: JobStatus, model: ServedModel, trainer: Trainer) -> Iter
             )
         case "replacing":
             text = f"{named} is not training right now: the coordinator of {job} has died"
-            yield Problem("warning", text, "its cluster is starting a new coordinator", "trainer")
+            yield Problem("warning", text, "Ray restarts it if its head node is up", "trainer")
         case "unknown":
             text = (
                 f"Cannot tell whether {named[0].lower()}{named[1:]} is still training: store "

@@ -160,10 +160,17 @@ class ClusterSection:
         default="preferred",
     )
     start_timeout_s: Annotated[Duration, at_most("1d")] = key(
-        "How long to wait for free resources, and for each process to start.",
+        "How long to wait for machines, for free resources, and for each process to start.",
         "10m",
         name="start_timeout",
         default=60.0,
+    )
+    hang_timeout_s: Annotated[Duration, at_most("1h")] = key(
+        "How long a process may be unresponsive before it is killed and restarted, at least 5s. Raise it if "
+        "machines can be overloaded for longer.",
+        "2m",
+        name="hang_timeout",
+        default=30.0,
     )
     encrypt: bool | None = key(
         "Encrypt the traffic between shards, workers and replicas. A certificate is generated at each "

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import shlex
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -17,6 +18,8 @@ from trilith.job import parse_job
 from trilith.job.opening.runtime import ProcessCounts
 from trilith.job.opening.source import NoSource
 from trilith.job.planner import resolve
+from trilith.job.replica_memory import shared_rows_budget
+from trilith.job.schema.operator_sections import ResourcesSection
 
 # So long a stop waits for a store that is slow (docs/guides/operations.md).
 SAVING_S = 60
@@ -151,3 +154,40 @@ def test_rays_metrics_use_no_port_of_the_job() -> None:
         # Without a port of this name, KubeRay declares 8080.
         [container] = group["template"]["spec"]["containers"]
         assert {"name": "metrics", "containerPort": port} in container["ports"]
+
+
+@pytest.mark.parametrize("roles", [["shard", "replica", "worker"], ["shard", "replica"]])
+def test_a_pod_holds_the_model_at_the_default_memory_limit(roles: list[str]) -> None:
+    [pod] = NODES["template"]["spec"]["containers"]
+    pod_bytes = int(pod["resources"]["limits"]["memory"].removesuffix("Gi")) << 30
+    plan = plan_of(spread=ProcessCounts())
+    limit = shared_rows_budget(plan, 2, [(pod_bytes, roles), (pod_bytes, ["coordinator"])])
+    # The peaks of docs/guides/sizing.md, and the share of the pod at which Ray kills processes.
+    needed = limit * (1.23 + 1.56 * 2 * 95 / 103) + len(roles) * 0.3e9
+    assert 0.5 * pod_bytes < needed < 0.95 * pod_bytes
+
+
+def test_only_shared_machines_and_replicas_lower_a_shards_default_limit() -> None:
+    plan, memory = plan_of(spread=ProcessCounts()), 16 << 30
+
+    def limit(*roles: str, shards: int = 2) -> int | None:
+        return shared_rows_budget(plan, shards, [(memory, ["shard"]), (memory, roles)])
+
+    assert limit("worker") is None
+    assert limit("shard", "shard") == pytest.approx((memory - 1.5 * 2**30 - 0.3e9) / 1.3 / 2)
+    assert limit("replica", shards=8) == pytest.approx(2 * limit("replica", shards=16))
+    resources = replace(plan.cluster.resources, shard=ResourcesSection(memory_bytes=1 << 30))
+    plan = replace(plan, cluster=replace(plan.cluster, resources=resources))
+    assert limit("shard", "shard") is None
+
+
+def test_a_drain_or_a_lost_node_takes_one_replica_at_most() -> None:
+    budget, pod = RAY["PodDisruptionBudget"]["spec"], NODES["template"]
+    assert budget["minAvailable"] == NODES["replicas"] - 1
+    [apart] = pod["spec"]["affinity"]["podAntiAffinity"][
+        "requiredDuringSchedulingIgnoredDuringExecution"
+    ]
+    assert apart["topologyKey"] == "kubernetes.io/hostname"
+    for selector in (budget["selector"], apart["labelSelector"]):
+        assert selector["matchLabels"].items() <= pod["metadata"]["labels"].items()
+    assert plan_of(spread=ProcessCounts()).cluster.replicas_apart == "required"

@@ -57,6 +57,7 @@ def test_all_keys_of_the_cluster_section_are_read() -> None:
         "standby_apart": "required",
         "replicas_apart": "required",
         "start_timeout": "2m",
+        "hang_timeout": "3m",
     }
     plan = plan_of(ProcessCounts(), store=STORE, train={"shards": 5}, cluster=section)
     assert plan.cluster == ClusterSection(
@@ -71,6 +72,7 @@ def test_all_keys_of_the_cluster_section_are_read() -> None:
         standby_apart="required",
         replicas_apart="required",
         start_timeout_s=120.0,
+        hang_timeout_s=180.0,
     )
     assert plan.cluster.resources.shard.bundle() == {
         "CPU": 2.0,
@@ -114,6 +116,7 @@ def test_in_one_process_the_section_changes_nothing() -> None:
             {"cluster": {"start_timeout": 0}},
             "cluster.start_timeout: the timeout must be above 0",
         ),
+        ({"cluster": {"hang_timeout": 4}}, "cluster.hang_timeout: the timeout must be at least 5s"),
         ({"cluster": {"shards": 0}}, "cluster.shards: found 0"),
         ({"cluster": {"standby_apart": "never"}}, "'required' or 'preferred'"),
         ({"cluster": {"worker": 1}}, "unknown key, did you mean workers?"),

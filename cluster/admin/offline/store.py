@@ -335,7 +335,7 @@ def _ago(seconds: float) -> str:
 
 
 def _succession(record: LeaseRecord | None, now_us: int, *, may_connect: bool) -> str | None:
-    """Return a progress message if the store's lock shows that a coordinator is being replaced, else None.
+    """Return a progress message if the store's lock shows that a coordinator may soon be back, else None.
 
     Coordinators are not replaced in single-process jobs, after a clean exit, or once the lock has expired.
     `may_connect` allows probing the admin service of a coordinator on another machine.
@@ -347,12 +347,14 @@ def _succession(record: LeaseRecord | None, now_us: int, *, may_connect: bool) -
     if now_us >= record.renewed_us + record.lease_us:
         return None
     if not record.is_in_force(now_us):
-        return f"the coordinator of {job} has died ({process}) and is being replaced"
+        return (
+            f"the coordinator of {job} has died ({process}); Ray restarts it if its head node is up"
+        )
     if holder.admin is None:
         is_new = now_us < record.taken_us + _STARTS_S * 1e6
         return f"the coordinator of {job} is starting ({process})" if is_new else None
     if holder.is_running() is None and may_connect and not _answers(record):
-        return f"the coordinator of {job} does not respond ({process}); if it has died, it is being replaced"
+        return f"the coordinator of {job} does not respond ({process}); it may be slow, cut off or restarting"
     return None
 
 

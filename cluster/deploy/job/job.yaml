@@ -36,6 +36,7 @@ cluster:
   shards: 2
   workers: 1
   replicas: 2
+  replicas_apart: required    # a lost replica waits for a new pod, instead of joining the other replica
   start_timeout: 10m    # pods may have to wait for a node
   resources:
     events: {num_cpus: 0.5}    # only this service and the coordinator then fit on the head

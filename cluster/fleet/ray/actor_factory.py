@@ -20,11 +20,14 @@ from trilith.cluster.fleet.ray.actors import make_events
 from trilith.cluster.fleet.ray.coordination import ActorCoordination
 from trilith.cluster.fleet.ray.events_actor import EventsActor
 from trilith.cluster.fleet.ray.shard_actor import JobShardActor, set_up_process
+from trilith.cluster.fleet.ray.spreading import Spreader
 from trilith.ingest.events_service.client import EventsClient
 from trilith.job.opening.events import events_address
+from trilith.job.replica_memory import shared_rows_budget
 from trilith.job.warmup import warm_up
 from trilith.ps.actor import ShardActorSpec
 from trilith.ps.net.remote import RemoteShard
+from trilith.ps.server.concurrent_shard import ShardServerLimits
 from trilith.ps.store.opening import open_location
 from trilith.serving.actor import ReplicaActor
 from trilith.serving.server.port_claims import shared_within
@@ -64,13 +67,17 @@ class JobActorFactory:
     events: EventsPlace | None = None
     run: int = 0
     learned: TrainedModel | None = None
+    _rows_bytes: dict[int, int | None] = field(default_factory=dict, init=False)
 
-    def shard(self, instance: str) -> tuple[type, tuple[Any, ...]]:
+    def shard(self, instance: str, shards: int) -> tuple[type, tuple[Any, ...]]:
         plan = self.job.plan(source=False)
+        if shards not in self._rows_bytes:
+            self._rows_bytes[shards] = shared_rows_budget(plan, shards, _machines(plan))
         spec = ShardActorSpec(
             instance,
             self.store,
             self.access,
+            limits=ShardServerLimits(rows_bytes=self._rows_bytes[shards]),
             tracing=plan.tracing,
             seal_every_s=plan.serve.sync_interval_s,
             memory_bytes=plan.cluster.resources.shard.memory_bytes,
@@ -172,6 +179,19 @@ def node() -> tuple[str, str]:
     return f"{socket.gethostname()} ({address})", address
 
 
+def _machines(plan: Plan) -> list[tuple[int, list[str]]]:
+    """Return the memory that each machine offers to Ray, and the roles of the job's processes on it."""
+    placed = Spreader(plan.name, plan.serve.parts).placed()
+    return [
+        (
+            int(sum(one["Resources"].get(name, 0) for name in ("memory", "object_store_memory"))),
+            [process.role for process in placed if process.node == one["NodeID"]],
+        )
+        for one in ray.nodes()
+        if "memory" in one["Resources"]
+    ]
+
+
 def _make_worker(
     job: Shipped, learned: TrainedModel, access: DataAccess, events_at: str | None, number: int
 ) -> WorkerLoop:
@@ -184,7 +204,7 @@ def _make_worker(
         workers=max(plan.cluster.workers, number + 1),  # scaling adds workers beyond the plan
         staleness=plan.cluster.staleness,
         connect=partial(_connect, access, clock),
-        coordination=ActorCoordination(job.name, clock),
+        coordination=ActorCoordination(job.name, clock, plan.cluster.hang_timeout_s),
         clock=clock,
         node=node()[0],
     )
@@ -205,7 +225,7 @@ def _make_replica(
         number,
         connect=partial(_connect, access, clock),
         config=config,
-        coordination=ActorCoordination(plan.name, clock, run),
+        coordination=ActorCoordination(plan.name, clock, plan.cluster.hang_timeout_s, run),
         store=store,
         checkpoints=store,
         clock=clock,

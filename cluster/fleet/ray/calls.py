@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 import ray
-from ray.exceptions import GetTimeoutError, RayError, RayTaskError
+from ray.exceptions import GetTimeoutError, OutOfMemoryError, RayError, RayTaskError
 
 from trilith.base.errors import PortableError, ShardUnavailableError
 
@@ -75,5 +75,7 @@ def error_line(error: BaseException) -> str:
         if isinstance(cause, PortableError):
             return str(cause)
         return f"{type(cause).__name__}: {cause}".strip().splitlines()[-1]
+    if isinstance(error, OutOfMemoryError):
+        return "Ray killed it because its machine ran out of memory"
     lines = [line.strip() for line in str(error).splitlines() if line.strip()]
     return lines[-1] if lines else type(error).__name__

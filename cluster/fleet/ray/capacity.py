@@ -8,11 +8,13 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
 import ray
+from ray.exceptions import RayError
 from ray.util.placement_group import placement_group_table
 
 from trilith.base.errors import JobBusyError
 from trilith.cluster.fleet.ray.internals import autoscaler_report, free_by_node, is_autoscaler_v2
 from trilith.cluster.fleet.ray.names import belongs_to
+from trilith.cluster.fleet.ray.node_check import has_fixed_size
 from trilith.cluster.fleet.ray.placement import PlacementRequest, free_resources, summarized
 
 if TYPE_CHECKING:
@@ -25,6 +27,8 @@ _GRAIN = 1e-4
 # The node type prefix of machines that the autoscaler did not start.
 _BY_HAND = "node_"
 _LISTED = 5
+_ON_HEAD = {"node:__internal_head__": 0.001}
+_HEAD_S = 30.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -88,6 +92,33 @@ def free_once_ended(
     return found
 
 
+def free_without(groups: Collection[str]) -> dict[str, dict[str, float]]:
+    """Return each node's free resources if the named groups were released.
+
+    Ray reports free resources with a delay, so the result is capped by what all other groups leave.
+    """
+    own, others = defaultdict[str, Counter[str]](Counter), defaultdict[str, Counter[str]](Counter)
+    for group in placement_group_table().values():
+        held = own if group["name"] in groups else others
+        for number, bundle in group["bundles"].items() if group["state"] != "REMOVED" else ():
+            held[group["bundles_to_node_id"].get(number, "")].update(bundle)
+    free = free_by_node()
+    return {
+        node: {
+            name: min(total - others[node][name], free[node].get(name, 0.0) + own[node][name])
+            for name, total in one["Resources"].items()
+        }
+        for one in ray.nodes()
+        if one["Alive"] and (node := one["NodeID"]) in free
+    }
+
+
+def demand(room: PlacementRequest) -> tuple[float, ...]:
+    """Return a sort key that is largest for the groups that are hardest to place."""
+    needs = room.needs
+    return len(needs.custom), room.apart == "required", needs.memory_bytes or 0, needs.num_cpus
+
+
 def lacking(
     rooms: Sequence[PlacementRequest],
     beside: Sequence[tuple[str | None, str, ResourcesSection]],
@@ -103,24 +134,13 @@ def lacking(
         (node, PlacementRequest("", what, needs, 1, "preferred")) for node, what, needs in beside
     ]
     wishes += [(None, room) for room in rooms]
-
-    def choosiness(wish: tuple[str | None, PlacementRequest]) -> tuple[float, ...]:
-        node, needs = wish[0], wish[1].needs
-        is_apart = wish[1].apart == "required"
-        return (
-            node is not None,
-            len(needs.custom),
-            is_apart,
-            needs.memory_bytes or 0,
-            needs.num_cpus,
-        )
-
+    wishes.sort(key=lambda wish: (wish[0] is not None, demand(wish[1])), reverse=True)
     missing = []
-    for only, room in sorted(wishes, key=choosiness, reverse=True):
+    for only, room in wishes:
         allowed = [node for node in left if only in (None, node)]
         for bundle in room.bundles:
             times, node = max(
-                ((_times(left[one], bundle), one) for one in allowed), default=(0, "")
+                ((times_fitting(left[one], bundle), one) for one in allowed), default=(0, "")
             )
             if times < 1:
                 missing.append(room)
@@ -132,11 +152,17 @@ def lacking(
 
 
 def may_grow() -> bool:
-    """Return whether the cluster has an autoscaler, according to its latest report."""
-    if is_autoscaler_v2():
-        return True  # its reports do not distinguish manually started machines
-    found = autoscaler_report()
-    return found is not None and scales(found)
+    """Return whether the cluster has an autoscaler that can start machines."""
+    # The reports of v2 do not distinguish manually started machines.
+    if not is_autoscaler_v2() and not scales(autoscaler_report() or {}):
+        return False
+    port = ray.get_runtime_context().gcs_address.rpartition(":")[2]
+    task = ray.remote(num_cpus=0, max_retries=0, resources=_ON_HEAD)(has_fixed_size).remote(port)
+    try:
+        return not ray.get(task, timeout=_HEAD_S)
+    except RayError:
+        ray.cancel(task)
+        return True
 
 
 def scales(status: Mapping[str, Any]) -> bool:
@@ -159,7 +185,9 @@ def check_capacity(
 
     `beside` lists what the job holds outside its placement groups, with the node IDs.
     """
-    awaited = find(rooms, machines_for(job, beside), may_grow=may_grow())
+    machines = machines_for(job, beside)
+    is_short = not fits(rooms, [machine.free for machine in machines])
+    awaited = find(rooms, machines, may_grow=is_short and may_grow())
     if awaited is None:
         raise JobBusyError(
             f"the cluster has no capacity for more {what}, so nothing was changed; needed: "
@@ -199,7 +227,8 @@ def _held(
     return held
 
 
-def _times(free: Mapping[str, float], bundle: Mapping[str, float]) -> int:
+def times_fitting(free: Mapping[str, float], bundle: Mapping[str, float]) -> int:
+    """Return how many such bundles fit into a machine's free resources."""
     return min(
         math.floor((free.get(name, 0.0) + _GRAIN) / amount) for name, amount in bundle.items()
     )

@@ -102,12 +102,8 @@ class ClusterRun:
                     ) from error
                 if lost_since_s is None:
                     lost_since_s = now_s
-                    so = (
-                        "; it is being replaced, while training and serving continue"
-                        if self.has_begun
-                        else " yet"
-                    )
-                    self._notify(f"{error.where} does not respond{so}")
+                    so = "; training and serving do not wait for it" if self.has_begun else " yet"
+                    self._notify(f"{error.where} does not respond{so} ({error.why})")
             else:
                 if lost_since_s is not None:
                     lost_since_s = None

@@ -36,10 +36,11 @@ _REPORT_S = 2.5
 class ActorCoordination:
     """A connection from a worker or replica to the coordinator's actor. Not thread-safe."""
 
-    def __init__(self, job: str, clock: Clock, run: int = 0) -> None:
-        """Create the client. Coordinators reject replica heartbeats whose `run` is not their own."""
+    def __init__(self, job: str, clock: Clock, hang_s: float, run: int = 0) -> None:
+        """Create the client. `hang_s` is cluster.hang_timeout. Replica heartbeats carry the number `run`."""
         self._job = job
         self._run = run
+        self._hang_s = hang_s
         self._clock = clock
         self._handle: ActorHandle | None = None
         # The coordinator process that has responded, if any. A starting process never counts as hung.
@@ -92,7 +93,7 @@ class ActorCoordination:
         before, self._process = self._process, None
         if before is None or not isinstance(error.__cause__, GetTimeoutError):
             return  # the process is gone, or its successor has not responded yet
-        longest_s = self._timeout.seconds(self._clock.monotonic_s())
+        longest_s = self._timeout.seconds(self._hang_s, self._clock.monotonic_s())
         try:
             call("the coordinator", self._handle, "pulse", longest_s - _REPORT_S)
         except ShardUnavailableError as silence:

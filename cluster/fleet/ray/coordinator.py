@@ -10,6 +10,7 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
 import ray
+from ray.exceptions import RayError
 
 from trilith.base.clock import SystemClock
 from trilith.base.errors import (
@@ -27,12 +28,14 @@ from trilith.cluster.coordinator.pace import review_s
 from trilith.cluster.errors import ProcessStartError
 from trilith.cluster.fleet.job_ports import JobPorts
 from trilith.cluster.fleet.ray.actor_factory import JobActorFactory
+from trilith.cluster.fleet.ray.exits import exit_causes
 from trilith.cluster.fleet.ray.followers import Followers
-from trilith.cluster.fleet.ray.internals import is_current_process
+from trilith.cluster.fleet.ray.internals import is_current_process, swap_process
 from trilith.cluster.fleet.ray.old_replicas import TakeOver
 from trilith.cluster.fleet.ray.ray_fleet import RayFleet
 from trilith.cluster.fleet.ray.report import JobPoll, JobResult, stages_of
 from trilith.cluster.fleet.ray.shard_actor import set_up_process
+from trilith.cluster.fleet.ray.spreading import Spreader
 from trilith.cluster.fleet.running_job import RunningJob
 from trilith.cluster.status_page.incidents import Incidents
 from trilith.ingest.errors import SourceError
@@ -108,8 +111,9 @@ class CoordinatorActor:
         self._factory = JobActorFactory(job, self._store_url, access, events, run)
         self._take_over = TakeOver(job.name, run, self._clock, self._notify)
         self._is_handed_over = False
+        spreader = Spreader(job.name, self._plan.serve.parts)
         self._fleet = RayFleet(
-            job.name, self._plan.cluster, self._factory, self._clock, self._notify
+            job.name, self._plan.cluster, self._factory, spreader, self._clock, self._notify
         )
         self._running: RunningJob | None = None
         self._step: str | None = "starting"
@@ -265,6 +269,9 @@ class CoordinatorActor:
 
     def _begin(self) -> None:
         """Start the job. A restarted coordinator retries until it succeeds."""
+        with suppress(RayError):  # the job must start even if the head cannot report the cause
+            for cause in exit_causes([before]).values() if (before := swap_process()) else ():
+                self._notify(f"the previous coordinator exited: {cause}")
         while not self._ended.is_set():
             try:
                 self._start()

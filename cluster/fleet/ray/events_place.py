@@ -16,7 +16,7 @@ from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 from trilith.base.rpc.addresses import host_of, is_loopback, join_host_port
 from trilith.cluster.errors import ClusterTooSmallError, RunError
 from trilith.cluster.fleet.ray.placement import free_resources, resources_text
-from trilith.cluster.fleet.ray.probe import first_line, node_name
+from trilith.cluster.fleet.ray.probe import PROBE_S, first_line, node_name
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
@@ -25,7 +25,6 @@ if TYPE_CHECKING:
     from trilith.job.plan import Plan
     from trilith.job.schema.operator_sections import ResourcesSection
 
-_CALL_TIMEOUT_S = 30.0
 _ANY_ADDRESS = ("0.0.0.0", "::")  # noqa: S104  # compared, not bound
 
 
@@ -65,9 +64,8 @@ def find_place(plan: Plan, timeout_s: float) -> EventsPlace:
     Raises ClusterTooSmallError, or RunError if the machine cannot run the service or would be unreachable.
     """
     needs, here = plan.cluster.resources.events, ray.get_runtime_context().get_node_id()
-    chosen = latest(_written(_alive(), str(plan.streams)), here) or _with_room(
-        needs, here, timeout_s
-    )
+    written_s = _written(_alive(), str(plan.streams), max(timeout_s, PROBE_S))
+    chosen = latest(written_s, here) or _with_room(needs, here, timeout_s)
     [node] = [one for one in _alive() if one["NodeID"] == chosen]
     offered = node["Resources"]
     if any(offered.get(name, 0.0) < amount for name, amount in needs.bundle().items()):
@@ -106,7 +104,9 @@ def _alive() -> list[Mapping[str, Any]]:
     return [node for node in ray.nodes() if node["Alive"]]
 
 
-def _written(nodes: Sequence[Mapping[str, Any]], folder: str) -> dict[str, float | None]:
+def _written(
+    nodes: Sequence[Mapping[str, Any]], folder: str, timeout_s: float
+) -> dict[str, float | None]:
     """Return the last write time of the streams on each node, or None for nodes without streams."""
     request = ray.remote(num_cpus=0, max_retries=0)(_last_write_s)
     requested = [
@@ -116,7 +116,7 @@ def _written(nodes: Sequence[Mapping[str, Any]], folder: str) -> dict[str, float
         for node in nodes
     ]
     try:
-        answers: list[float | None] = ray.get(requested, timeout=_CALL_TIMEOUT_S)
+        answers: list[float | None] = ray.get(requested, timeout=timeout_s)
     except (RayError, GetTimeoutError) as error:
         raise RunError(
             f"could not check every machine of the cluster for {folder}: {first_line(error)}"

@@ -21,6 +21,7 @@ if TYPE_CHECKING:
 logger = logging.getLogger(__name__)
 
 _WITHOUT_SIZE = "a restarted coordinator forgets the numbers that ps-admin scale has set"
+_WITHOUT_CAUSE = "the job does not report why a process has exited"
 
 
 def _part(module: str, name: str, without: str) -> Any:
@@ -89,6 +90,31 @@ def begun_actors() -> Mapping[str, ActorProcess]:
     }
 
 
+def process_of(handle: object) -> ActorProcess | None:
+    """Return the process of an actor, or None if it is not running."""
+    actors, own = _part("ray._private.state", "actors", _WITHOUT_CAUSE), actor_id(handle)
+    actor = {} if actors is None or own is None else actors(actor_id=own.hex())
+    is_alive = actor.get("State") == "ALIVE"
+    return ActorProcess(actor["Address"]["NodeID"], actor["Pid"]) if is_alive else None
+
+
+def recorded_exits() -> dict[ActorProcess, tuple[str, str]]:
+    """Return the name of the WorkerExitType and Ray's description for each process that has exited."""
+    state = _part("ray._private.state", "state", _WITHOUT_CAUSE)
+    record = _part("ray.core.generated.gcs_pb2", "WorkerTableData", _WITHOUT_CAUSE)
+    kinds = _part("ray.core.generated.common_pb2", "WorkerExitType", _WITHOUT_CAUSE)
+    try:
+        table = state._connect_and_get_accessor().get_worker_table()  # noqa: SLF001
+        # PIDs are reused, so the latest process with each PID counts.
+        records = sorted(map(record.FromString, table), key=lambda one: one.start_time_ms)
+        latest = {ActorProcess(one.worker_address.node_id.hex(), one.pid): one for one in records}
+        ended = ((process, one) for process, one in latest.items() if not one.is_alive)
+        return {process: (kinds.Name(one.exit_type), one.exit_detail) for process, one in ended}
+    except AttributeError:
+        _report("worker table", _WITHOUT_CAUSE)
+        return {}
+
+
 def is_current_process() -> bool | None:
     """Return whether Ray considers this process the live instance of its actor. Blocks while the head node is
     down.
@@ -123,7 +149,7 @@ def preferring(node_id: str) -> dict[str, str]:
     return {}
 
 
-def actor_id(handle: object) -> object:
+def actor_id(handle: object) -> Any:
     """Return a Ray actor's ID. The ID survives restarts, but a new actor with the same name gets a new ID."""
     found = getattr(handle, "_actor_id", None)
     if found is None:
@@ -152,21 +178,38 @@ def autoscaler_report() -> Mapping[str, Any] | None:
 
 def save_size(workers: int, replicas: int) -> None:
     """Store a job's numbers of processes in Ray's head, for later processes of the calling actor."""
-    if put := _part("ray.experimental.internal_kv", "_internal_kv_put", _WITHOUT_SIZE):
-        put(_size_key(), json.dumps([workers, replicas]))
+    _save("size", [workers, replicas], _WITHOUT_SIZE)
 
 
 def saved_size() -> list[int] | None:
     """Return the numbers that this actor last passed to save_size(), or None."""
-    value_of = _part("ray.experimental.internal_kv", "_internal_kv_get", _WITHOUT_SIZE)
-    found = None if value_of is None else value_of(_size_key())
+    return _saved("size", _WITHOUT_SIZE)
+
+
+def swap_process() -> ActorProcess | None:
+    """Record this process as that of the calling actor, and return the one that was recorded before."""
+    import ray
+
+    before = _saved("process", _WITHOUT_CAUSE)
+    _save("process", [ray.get_runtime_context().get_node_id(), os.getpid()], _WITHOUT_CAUSE)
+    return None if before is None else ActorProcess(*before)
+
+
+def _save(what: str, values: list[Any], without: str) -> None:
+    if put := _part("ray.experimental.internal_kv", "_internal_kv_put", without):
+        put(_key(what), json.dumps(values))
+
+
+def _saved(what: str, without: str) -> list[Any] | None:
+    value_of = _part("ray.experimental.internal_kv", "_internal_kv_get", without)
+    found = None if value_of is None else value_of(_key(what))
     return None if found is None else list(json.loads(found))
 
 
-def _size_key() -> str:
+def _key(what: str) -> str:
     import ray
 
-    return f"trilith/size/{ray.get_runtime_context().get_actor_id()}"
+    return f"trilith/{what}/{ray.get_runtime_context().get_actor_id()}"
 
 
 def address_here() -> str | None:

@@ -206,7 +206,7 @@ class _Launch:
                 "a job on a cluster needs a checkpoint store; add store: {url: ...} to the job file"
             )
         self.step("checking the code, Python version and store access of every machine")
-        nodes = check_nodes(plan.store.url, self.clock)
+        nodes = check_nodes(plan.store.url, self.clock, plan.cluster.start_timeout_s)
         if not plan.closes_loop:
             return nodes, None
         self.step("looking for the machine that has the streams")
@@ -228,6 +228,7 @@ class _Launch:
             replica_groups,
             reserve,
         )
+        from trilith.cluster.fleet.ray.spreading import Spreader
 
         name, cluster, clock = plan.name, plan.cluster, self.clock
         num_cpus = cluster.resources.coordinator.num_cpus + sum(
@@ -239,8 +240,11 @@ class _Launch:
                 num_cpus += cluster.resources.events.num_cpus
             self.step(f"reserving resources on {nodes} machine(s)")
             others = job_placements(name, cluster, replica_groups(name))
-            for rooms in ([coordinator_placement(name, cluster)], others):  # 2
-                reserve(rooms, cluster.start_timeout_s, self.notify, clock, num_cpus=num_cpus)
+            waiting = cluster.start_timeout_s, self.notify, clock
+            reserve([coordinator_placement(name, cluster)], *waiting, num_cpus=num_cpus)  # 2
+            Spreader(name, plan.serve.parts).reserve(
+                others, *waiting, num_cpus=num_cpus, machines_before=nodes
+            )
             self.step("starting the coordinator")
             encrypt = uses_tls() if cluster.encrypt is None else cluster.encrypt
             given = (self.job, DataAccess.draw(clock, encrypt=encrypt), self.wanted, events, run)

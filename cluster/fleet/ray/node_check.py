@@ -1,11 +1,13 @@
-"""The preflight check that runs on every cluster machine before a job is placed.
+"""The checks that run as Ray tasks on the cluster's machines.
 
-The function is pickled by value, because the machine may lack this version of trilith. It therefore imports
+inquire() is pickled by value, because the machine may lack this version of trilith. It therefore imports
 inside its body and returns plain values.
 """
 
 from __future__ import annotations
 
+from contextlib import suppress
+from pathlib import Path
 from typing import Any
 
 
@@ -47,3 +49,24 @@ def inquire(store: str) -> dict[str, Any]:
     except Exception as error:  # noqa: BLE001
         found["store_fault"] = said(error)
     return found
+
+
+def has_fixed_size(port: str, processes: Path = Path("/proc")) -> bool:
+    """Return whether the autoscaler of the head on this machine and port has no provider of new machines.
+
+    Ray publishes its autoscaler's configuration only on that process's command line. An autoscaler that runs
+    elsewhere, as KubeRay's does, is assumed to have a provider.
+    """
+    import yaml
+
+    for file in processes.glob("[0-9]*/cmdline"):
+        with suppress(OSError):  # the process has exited
+            words = file.read_text(errors="replace").split("\0")
+            options = dict(word.partition("=")[::2] for word in words)
+            is_autoscaler = any(Path(word).match("ray/autoscaler/*/monitor.py") for word in words)
+            if is_autoscaler and options.get("--gcs-address", "").endswith(f":{port}"):
+                config = options.get("--autoscaling-config")
+                text = Path(config).expanduser().read_text() if config else ""
+                provider = (yaml.safe_load(text) or {}).get("provider")
+                return not provider or "worker_ips" in provider
+    return False

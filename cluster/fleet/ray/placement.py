@@ -5,7 +5,7 @@ from __future__ import annotations
 import threading
 from contextlib import suppress
 from dataclasses import dataclass, replace
-from itertools import cycle, groupby
+from itertools import groupby
 from typing import TYPE_CHECKING, Any
 
 import ray
@@ -110,17 +110,13 @@ def worker_placements(job: str, plan: ClusterSection) -> list[PlacementRequest]:
 def replica_placements(
     job: str, plan: ClusterSection, kept: Mapping[str, range]
 ) -> list[PlacementRequest]:
-    """Return one request per replica beyond `kept`, preferring the machines with the fewest replicas."""
+    """Return one request per replica beyond `kept`, or one for all if they must be apart."""
     first = max((numbers.stop for numbers in kept.values()), default=0)
     names = [replica_group_name(job, number) for number in range(first, plan.replicas or 0)]
     what, needs = "more replicas" if first else "replicas", plan.resources.replica
     if names and plan.replicas_apart == "required":  # Ray guarantees this only within one group
         return [PlacementRequest(names[0], what, needs, len(names), "required")]
-    nodes = sorted(_nodes_with(needs.bundle()), key=[*map(node_of, kept)].count)
-    preferred = cycle(nodes)
-    return [
-        PlacementRequest(name, what, needs, 1, "preferred", next(preferred, None)) for name in names
-    ]
+    return [PlacementRequest(name, what, needs, 1, "preferred") for name in names]
 
 
 def summarized(rooms: Sequence[PlacementRequest]) -> list[PlacementRequest]:
@@ -137,6 +133,17 @@ def replica_groups(job: str) -> dict[str, range]:
         if group["state"] != "REMOVED"
         if (first := first_replica_in(job, group["name"])) is not None
     }
+
+
+def bundle_nodes(job: str) -> list[tuple[str, int, str]]:
+    """Return the group's name, the index and the node ID of each reserved bundle of a job."""
+    return [
+        (group["name"], bundle, node)
+        for group in placement_group_table().values()
+        if group["state"] != "REMOVED" and belongs_to(job, group["name"])
+        for bundle, node in group["bundles_to_node_id"].items()
+        if node
+    ]
 
 
 def is_as_wanted(room: PlacementRequest) -> bool:

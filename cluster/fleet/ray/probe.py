@@ -16,10 +16,11 @@ if TYPE_CHECKING:
 
     from trilith.base.clock import Clock
 
-_PROBE_S = 30.0
+# Machines get at least this long, because a short cluster.start_timeout is meant for missing resources.
+PROBE_S = 30.0
 
 
-def check_nodes(store: str, clock: Clock) -> int:
+def check_nodes(store: str, clock: Clock, timeout_s: float) -> int:
     """Check all machines in parallel and return their number. Initializes the store if it is new.
 
     Raises UnfitNodesError for all failing machines, or StoreError or SpecError for this machine's store
@@ -30,7 +31,7 @@ def check_nodes(store: str, clock: Clock) -> int:
     from ray.exceptions import GetTimeoutError, RayError
     from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
-    created_us = _identity(store, clock)
+    created_us, timeout_s = _identity(store, clock), max(timeout_s, PROBE_S)
     cloudpickle.register_pickle_by_value(node_check)
     try:
         task = ray.remote(num_cpus=0, max_retries=0)(node_check.inquire)
@@ -41,12 +42,13 @@ def check_nodes(store: str, clock: Clock) -> int:
             for node in ray.nodes()
             if node["Alive"]
         }
-        ready, late = ray.wait([*requested], num_returns=len(requested), timeout=_PROBE_S)
+        ready, late = ray.wait([*requested], num_returns=len(requested), timeout=timeout_s)
     finally:
         cloudpickle.unregister_pickle_by_value(node_check)
     faults = [
         NodeFault(
-            node_name(requested[ref]), f"no response in {_PROBE_S:g} s; check that it is alive"
+            node_name(requested[ref]),
+            f"no response in {timeout_s:g} s; check that it is alive, or raise cluster.start_timeout",
         )
         for ref in late
     ]
@@ -55,7 +57,7 @@ def check_nodes(store: str, clock: Clock) -> int:
     for ref in ready:
         name = node_name(requested[ref])
         try:
-            response = ray.get(ref, timeout=_PROBE_S)
+            response = ray.get(ref, timeout=PROBE_S)
         except (RayError, GetTimeoutError) as error:
             faults.append(NodeFault(name, f"cannot be checked: {first_line(error)}"))
             continue

@@ -6,6 +6,7 @@ import re
 import threading
 from contextlib import contextmanager, suppress
 from dataclasses import replace
+from functools import partial
 from typing import TYPE_CHECKING, Any, Protocol
 
 from trilith.base.errors import JobBusyError, PsError, SpecError
@@ -30,7 +31,6 @@ from trilith.cluster.fleet.ray.placement import (
     release,
     replica_groups,
     replica_placements,
-    reserve,
     shard_placement,
     worker_placements,
 )
@@ -48,6 +48,7 @@ if TYPE_CHECKING:
     from trilith.cluster.coordinator.operation_tracker import WaitReporter
     from trilith.cluster.fleet.ray.events_place import EventsPlace
     from trilith.cluster.fleet.ray.placement import PlacementRequest
+    from trilith.cluster.fleet.ray.spreading import Spreader
     from trilith.ingest.joiner.status import JoinStatus
     from trilith.job.schema.operator_sections import ClusterSection
     from trilith.serving.heartbeat import ReplicaHeartbeat
@@ -64,7 +65,7 @@ class ActorFactory(Protocol):
     Every actor has hello(), whose result has `process`, and stay(), which returns after a graceful stop.
     """
 
-    def shard(self, instance: str) -> tuple[type, tuple[Any, ...]]: ...
+    def shard(self, instance: str, shards: int) -> tuple[type, tuple[Any, ...]]: ...
 
     def worker(self, number: int) -> tuple[type, tuple[Any, ...]]: ...
 
@@ -123,15 +124,17 @@ class RayFleet:
         job: str,
         plan: ClusterSection,
         crew: ActorFactory,
+        spreader: Spreader,
         clock: Clock,
         notify: Callable[[str], None],
     ) -> None:
         self._job = job
         self._plan = plan
         self._factory = crew
+        self._spreader = spreader
         self._clock = clock
         self._notify = notify
-        self._watch = ActorWatcher(clock, notify)
+        self._watch = ActorWatcher(clock, notify, plan.hang_timeout_s, plan.start_timeout_s)
         self._changing, self._scaling = threading.Lock(), threading.Lock()
         self._instances: list[tuple[ActorInstance, ...]] = []
         workers, replicas = saved_size() or (plan.workers, plan.replicas or 0)
@@ -312,7 +315,7 @@ class RayFleet:
             requested.waits_for(f"resources for {wanted_text(missing)}", now)
 
         try:
-            reserve(rooms, deadline_s, lambda _: None, self._clock, on_wait=on_wait)
+            self._spreader.reserve(rooms, deadline_s, lambda _: None, self._clock, on_wait=on_wait)
         except ClusterTooSmallError as error:
             raise JobBusyError(f"cannot add {what}: {error}") from error
 
@@ -378,7 +381,7 @@ class RayFleet:
                 ActorInstance(
                     self._member(
                         instance_name(shard, instance),
-                        self._factory.shard,
+                        partial(self._factory.shard, shards=shards),
                         instance_name(shard, instance),
                         self._plan.resources.shard,
                         room,

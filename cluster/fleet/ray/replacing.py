@@ -84,7 +84,8 @@ def check(
 
     Raises NotReplacedError, or the startup error for an incompatible source or store.
     """
-    _check_coordinator(job.name)
+    call_s = max(_CALL_TIMEOUT_S, plan.cluster.hang_timeout_s)
+    _check_coordinator(job.name, call_s)
     old = [one for one in find_replicas(job.name) if one.may_be_serving]
     why = _obstacle(plan, old) if old else None
     if why is not None:
@@ -93,8 +94,9 @@ def check(
     node_id = ray.get_runtime_context().get_node_id() if events is None else events.node_id()
     there = NodeAffinitySchedulingStrategy(node_id, soft=events is None)
     task = ray.remote(num_cpus=0, max_retries=0)(_try_out).options(scheduling_strategy=there)
+    try_s = max(_TRY_S, plan.cluster.start_timeout_s)
     result_of(
-        "the cluster", "the check of the source and the store", task.remote(job, wanted), _TRY_S
+        "the cluster", "the check of the source and the store", task.remote(job, wanted), try_s
     )
     _check_room(plan, events, replica_groups(plan.name) if old else {}, notify)
     if old and not is_as_wanted(replica_placements(plan.name, plan.cluster, {})[0]):
@@ -129,7 +131,7 @@ def hand_over(job: str, notify: Callable[[str], None]) -> list[FoundReplica]:
     return old
 
 
-def _check_coordinator(job: str) -> None:
+def _check_coordinator(job: str, call_s: float) -> None:
     handle = find_coordinator(job)
     if handle is None:
         return
@@ -139,7 +141,7 @@ def _check_coordinator(job: str) -> None:
             f"the running job uses an older release that cannot hand over to a new run; {_WITH_A_GAP}",
         )
     try:
-        phase = call("the coordinator", handle, "phase", _CALL_TIMEOUT_S)
+        phase = call("the coordinator", handle, "phase", call_s)
     except ShardUnavailableError as error:
         raise NotReplacedError(job, f"{error}; try again, or {_WITH_A_GAP}") from error
     if phase in _NOT_NOW:
@@ -176,7 +178,8 @@ def _check_room(
     notify: Callable[[str], None],
 ) -> None:
     job, resources = plan.name, plan.cluster.resources
-    free = free_once_ended(job, _held_beside(job), but=kept)
+    held = _held_beside(job, max(_CALL_TIMEOUT_S, plan.cluster.hang_timeout_s))
+    free = free_once_ended(job, held, but=kept)
     beside: list[tuple[str | None, str, ResourcesSection]] = []
     if events is not None:
         beside.append((events.node_id(), "the events service", resources.events))
@@ -197,11 +200,7 @@ def _check_room(
     notify(f"{why}; training pauses until the cluster's autoscaler has added machines")
 
 
-def _held_beside(job: str) -> list[Any]:
+def _held_beside(job: str, call_s: float) -> list[Any]:
     """Return the node and resources of each of the job's actors that runs outside a placement group."""
     found = [(name, find_actor(name)) for name in (coordinator_name(job), events_name(job))]
-    return [
-        call(name, handle, "held", _CALL_TIMEOUT_S)
-        for name, handle in found
-        if hasattr(handle, "held")
-    ]
+    return [call(name, handle, "held", call_s) for name, handle in found if hasattr(handle, "held")]

@@ -18,7 +18,8 @@ from ray.exceptions import ActorDiedError, ActorUnschedulableError, RayError, Ra
 from trilith.base.stopwatch import Stopwatch
 from trilith.cluster.fleet.ray.actors import end_hung
 from trilith.cluster.fleet.ray.calls import error_line
-from trilith.cluster.fleet.ray.internals import begun_actors, is_current_process
+from trilith.cluster.fleet.ray.exits import exit_causes
+from trilith.cluster.fleet.ray.internals import begun_actors, is_current_process, process_of
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -27,6 +28,7 @@ if TYPE_CHECKING:
     from ray.actor import ActorHandle
 
     from trilith.base.clock import Clock
+    from trilith.cluster.fleet.ray.internals import ActorProcess
 
 logger = logging.getLogger(__name__)
 
@@ -37,9 +39,8 @@ _AGAIN_S = 0.1
 # An actor whose constructor failed is likely to fail again.
 _ANEW_S = 2.0
 _CLOSE_S = 10.0
-# The ping interval, and the silence after which a process counts as hung. A busy process still responds,
-# because it has spare threads.
-_PULSE_S, HUNG_S = 1.0, 5.0
+# The ping interval. A busy process still responds, because it has spare threads.
+_PULSE_S = 1.0
 # With more actors, each is pinged less often. Workers and failed seals report a silent shard sooner.
 _PULSES_PER_S = 48
 # Rounds get longer beyond 64 members. The death of a process still ends a round at once.
@@ -54,6 +55,8 @@ _MOST_DOUBLED, _CALM_S = 2, 120.0
 _LONGEST_S = 60.0
 # A replacement process is up within this time, unless the cluster lacks capacity.
 _BACK_S = 60.0
+# Ray records why a process has exited within this time.
+_CAUSE_S = 15.0
 
 
 @dataclass(slots=True)
@@ -67,12 +70,12 @@ class HangTimeout:
     times: int = 0
     last_s: float = float("-inf")
 
-    def seconds(self, now_s: float, silent: int = 1) -> float:
+    def seconds(self, least_s: float, now_s: float, silent: int = 1) -> float:
         """Return the timeout in seconds. `silent` is the number of processes that are currently unresponsive."""
         if now_s - self.last_s > _CALM_S:
             self.times = 0
         doubled = min(self.times, _MOST_DOUBLED)
-        return min(HUNG_S * 2.0**doubled * max(silent, 1), _LONGEST_S)
+        return min(least_s * 2.0**doubled * max(silent, 1), max(2 * least_s, _LONGEST_S))
 
     def spend(self, now_s: float) -> None:
         """Record that the process is being restarted."""
@@ -87,6 +90,7 @@ class WatchedActor:
     fault: Why it is down, if known. is_broken: Ray gave up on it, or it cannot be recreated.
     greeting: Its latest hello() response. missed_s: When it went down. has_hung: It was killed as hung.
     requested_s: When hello_call was sent. begun_s: When its process was first seen running but unresponsive.
+    where: The machine and PID of its latest process. cause: Why its process has exited, if it is down.
     """
 
     name: str
@@ -99,6 +103,8 @@ class WatchedActor:
     greeting: Any = None
     missed_s: float | None = None
     has_hung: bool = False
+    where: ActorProcess | None = None
+    cause: str | None = None
     stay_call: ObjectRef | None = field(default=None, repr=False)
     hello_call: ObjectRef | None = field(default=None, repr=False)
     due_s: float = 0.0
@@ -110,7 +116,13 @@ class WatchedActor:
 class ActorWatcher:
     """A background thread that supervises actors. `notify` reports those that die or return. Thread-safe."""
 
-    def __init__(self, clock: Clock, notify: Callable[[str], None]) -> None:
+    def __init__(
+        self, clock: Clock, notify: Callable[[str], None], hang_s: float, start_s: float = 0.0
+    ) -> None:
+        """Create the watcher. `hang_s` is cluster.hang_timeout, and `start_s` is cluster.start_timeout."""
+        self._hang_s, self._start_s = hang_s, start_s
+        # The processes whose cause of exit is not known yet, with the time of each exit.
+        self._exited: dict[ActorProcess, tuple[WatchedActor, float]] = {}
         self._clock = clock
         self._notify = notify
         self._changed = threading.Condition()
@@ -119,7 +131,7 @@ class ActorWatcher:
         self._members: list[WatchedActor] = []
         self._closed = self._ending = False
         self._attention = Stopwatch(clock, _PULSE_S)
-        self._polled_s = self._requested_ray_s = 0.0
+        self._polled_s = self._requested_ray_s = self._explained_s = 0.0
         self._thread = threading.Thread(target=self._run, name="watch", daemon=True)
 
     @property
@@ -211,6 +223,7 @@ class ActorWatcher:
     def _round(self, members: Sequence[WatchedActor]) -> None:
         now_s = self._clock.monotonic_s()
         polled_s = self._polled_s = self._attention.look()
+        self._explain_exits(polled_s)
         self._find_begun(members, polled_s)
         self._silent = sum(
             one.process is not None
@@ -219,6 +232,7 @@ class ActorWatcher:
             for one in members
         )
         pulse_s = max(_PULSE_S, len(members) / _PULSES_PER_S)
+        begin_s = max(_BEGIN_S, self._start_s)
         pending: dict[ObjectRef, WatchedActor] = {}
         news: list[ObjectRef] = []
         for member in members:
@@ -228,8 +242,8 @@ class ActorWatcher:
                 self._ping(member, polled_s, pulse_s)
             elif member.begun_s is not None:
                 self._give_up_silent(member, member.begun_s, polled_s)
-            elif member.hello_call is not None and polled_s - member.requested_s >= _BEGIN_S:
-                self._begin_anew(member, polled_s)
+            elif member.hello_call is not None and polled_s - member.requested_s >= begin_s:
+                self._begin_anew(member, polled_s, begin_s)
             for ref in (member.stay_call, member.hello_call):
                 if ref is not None:
                     pending[ref] = member
@@ -266,14 +280,26 @@ class ActorWatcher:
             member.is_broken = member.missed_s is not None
             self._gone(member, error, _ANEW_S)
 
-    def _begin_anew(self, member: WatchedActor, polled_s: float) -> None:
+    def _begin_anew(self, member: WatchedActor, polled_s: float, begin_s: float) -> None:
         """Restart a process that has never responded, because it may have hung while starting."""
         if self._ending or member.handle is None or not is_current_process():
             return
-        self._notify(f"{member.name} has not started after {_BEGIN_S:g} s; restarting it")
+        self._notify(f"{member.name} has not started after {begin_s:g} s; restarting it")
         self._end_process(member)
         # The pending call may or may not reach the next process, so send a new one.
         member.hello_call, member.requested_s = member.handle.hello.remote(), polled_s
+
+    def _explain_exits(self, polled_s: float) -> None:
+        """Report why processes have exited. Ray records the cause some time after their calls have failed."""
+        if not self._exited or polled_s - self._explained_s < _PULSE_S:
+            return
+        self._explained_s, exited = polled_s, self._exited
+        self._exited = {where: one for where, one in exited.items() if polled_s - one[1] < _CAUSE_S}
+        for where, cause in exit_causes(exited).items():
+            member, _ = exited[where]
+            self._exited.pop(where, None)
+            member.cause = None if member.missed_s is None else cause
+            self._notify(f"{member.name} exited: {cause}")
 
     def _find_begun(self, members: Sequence[WatchedActor], polled_s: float) -> None:
         """Find actors that Ray lists as running but that have never responded to this watcher."""
@@ -296,7 +322,7 @@ class ActorWatcher:
 
     def _give_up_silent(self, member: WatchedActor, since_s: float, polled_s: float) -> None:
         """Restart a process if it has been silent for longer than its timeout."""
-        longest_s = member.timeout.seconds(polled_s, self._silent)
+        longest_s = member.timeout.seconds(self._hang_s, polled_s, self._silent)
         if self._ending or polled_s - since_s < longest_s:
             return
         # This blocks while the head is unreachable. By then the actor may have responded, or this process may
@@ -309,7 +335,10 @@ class ActorWatcher:
             self._report()
         member.missed_s, member.has_hung = polled_s, True
         member.hello_call = member.begun_s = None
-        self._notify(f"{member.name} is hung (no response for {longest_s:g} s); restarting it")
+        self._notify(
+            f"{member.name} is hung (no response for {longest_s:g} s); restarting it. If its machine is "
+            "only slow, raise cluster.hang_timeout"
+        )
         if member.handle is not None:
             end_hung(member.handle, member.actor)
 
@@ -339,8 +368,10 @@ class ActorWatcher:
             if is_new:
                 self._report()
         if member.missed_s is not None:
-            member.missed_s, member.has_hung = None, False
+            member.missed_s, member.has_hung, member.cause = None, False, None
             self._notify(f"{member.name} is up again")
+        if is_new:
+            member.where = process_of(member.handle)
 
     def _end_process(self, member: WatchedActor) -> None:
         if member.handle is not None and not self._ending:
@@ -360,6 +391,8 @@ class ActorWatcher:
             member.missed_s = self._polled_s
             why = f" ({fault})" if isinstance(error, RayTaskError) else ""
             self._notify(f"{member.name} has exited{why}; restarting it")
+            if member.where is not None and error is not None and not why:
+                self._exited[member.where] = member, self._polled_s
 
     def _report(self) -> None:
         self._changes += 1
@@ -377,6 +410,7 @@ def _why_missed(member: WatchedActor, away_s: float) -> str:
     if member.begun_s is not None:
         return "its process does not respond"
     what = "it hung" if member.has_hung else "its process exited"
+    what += f" ({member.cause})" if member.cause else ""
     if away_s < _BACK_S:
         return f"{what}, and is being restarted"
     return (

@@ -364,9 +364,9 @@
     const since = seconds(Math.round(silent_ms / 1000));
     const is_replaced = known?.is_replaced && !["finished", "stopped", "failed"].includes(known.state);
     $("verdict").textContent = is_replaced
-      ? `The coordinator has not responded for ${since}, and is being replaced` : "The job does not respond";
+      ? `The coordinator has not responded for ${since}` : "The job does not respond";
     $("summary").textContent = is_replaced
-      ? "Training and serving continue. Checkpoints and admin commands wait for the new coordinator." : "";
+      ? "Training and serving continue. Checkpoints and admin commands wait until it responds or is restarted." : "";
     const why = is_replaced
       ? "If this page does not recover, it has moved. Find the new address with ps-admin status, or in the output of the command that started the job."
       : "The job has ended, or cannot be reached.";

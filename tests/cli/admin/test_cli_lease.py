@@ -128,7 +128,10 @@ def test_a_coordinator_that_nobody_replaces_is_waited_for_no_longer_than_asked(
     SmallJob(tmp_path, admin=rejecting(), dead=True, on_cluster=True)
     result = run("status", "-t", tmp_path, "--timeout", 0.01)
     assert result.exit_code == 3
-    assert "is being replaced; try again, or run the command that started the job" in result.stderr
+    assert (
+        "if its head node is up; try again, or run the command that started the job"
+        in result.stderr
+    )
 
 
 def test_where_nobody_takes_over_nobody_is_waited_for(tmp_path: Path) -> None:

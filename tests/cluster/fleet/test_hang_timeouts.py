@@ -6,22 +6,24 @@ import pytest
 
 pytest.importorskip("ray", reason="Ray is not installed")
 
-from trilith.cluster.fleet.ray.watch import HUNG_S, HangTimeout
+from trilith.cluster.fleet.ray.watch import HangTimeout
+
+HUNG_S = 5.0
 
 
 def test_a_process_that_hangs_again_and_again_is_given_longer_until_it_has_been_calm() -> None:
     timeout, now_s, given = HangTimeout(), 1_000.0, []
     for _ in range(6):
-        given.append(timeout.seconds(now_s))
+        given.append(timeout.seconds(HUNG_S, now_s))
         now_s += given[-1]
         timeout.spend(now_s)
     assert given == [HUNG_S, 10.0, 20.0, 20.0, 20.0, 20.0]
-    assert timeout.seconds(now_s + 121.0) == HUNG_S
+    assert timeout.seconds(HUNG_S, now_s + 121.0) == HUNG_S
 
 
 def test_one_of_several_that_are_silent_is_given_longer() -> None:
     timeout = HangTimeout()
-    assert [timeout.seconds(0.0, silent) for silent in (0, 1, 3, 99)] == [
+    assert [timeout.seconds(HUNG_S, 0.0, silent) for silent in (0, 1, 3, 99)] == [
         HUNG_S,
         HUNG_S,
         15.0,

@@ -21,7 +21,7 @@ def test_a_coordinator_that_takes_over_misses_who_is_not_there_and_says_why() ->
     def make() -> ActorHandle:
         raise ValueError("ml-2 is gone, which has the job's streams")
 
-    watch = ActorWatcher(SystemClock(), lambda _: None)
+    watch = ActorWatcher(SystemClock(), lambda _: None, 5.0)
     events = WatchedActor("events", "job.events", make)
     there = WatchedActor("worker-0", "job.worker-0", make, process="a")
     watch.add([events])

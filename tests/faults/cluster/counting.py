@@ -35,6 +35,7 @@ def write_job(folder: Path, admin: str, *, standbys: int, store: str = "kept") -
             "replicas": REPLICAS,
             "standby_apart": "required",
             "replicas_apart": "required",
+            "hang_timeout": "5s",
             "resources": {role: {"num_cpus": 0.5} for role in ("shard", "worker", "replica")},
         },
     )

@@ -97,6 +97,7 @@ def test_no_hang_changes_what_is_learned_from_visitors(
             "impressions": {"item": "item_id", "top": TOP},
         },
         admin={"listen": "127.0.0.1:0"},
+        cluster={"hang_timeout": "5s"},
     )
     job = JobText.read(file, spread=ProcessCounts(), serve=True)
     said: list[str] = []

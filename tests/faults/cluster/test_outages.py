@@ -86,6 +86,7 @@ class Site:
                 "standby_apart": "required",
                 "replicas_apart": "required",
                 "start_timeout": "5m",
+                "hang_timeout": "5s",
                 "resources": {"events": {"custom": {"events": 1}}},
             },
         )

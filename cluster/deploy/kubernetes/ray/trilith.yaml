@@ -7,6 +7,7 @@ spec:
     template:
       metadata:
         labels: {app.kubernetes.io/part-of: shop}
+        annotations: {cluster-autoscaler.kubernetes.io/safe-to-evict: "false"}    # the job stops with this pod
       spec:
         terminationGracePeriodSeconds: 90    # serve.notice + serve.grace + one minute for a slow store
         automountServiceAccountToken: false
@@ -31,7 +32,7 @@ spec:
                 && exec trilith serve /etc/trilith/job.yaml --cluster auto --plain
             ports:
               - {name: gcs-server, containerPort: 6379}
-              - &metrics {name: metrics, containerPort: 8070}    # Ray's metrics; KubeRay's default port, 8080, is taken by serve.http
+              - &metrics {name: metrics, containerPort: 8070}    # Ray's metrics need EXTRAS=dashboard. KubeRay's default port is taken by serve.http.
             # Ray rejects clients without this token.
             env: &env
               - {name: RAY_AUTH_MODE, value: token}
@@ -78,8 +79,12 @@ spec:
         object-store-memory: "100000000"
       template:
         metadata:
-          labels: {app.kubernetes.io/part-of: shop}
+          labels: &nodes {app.kubernetes.io/part-of: shop, app.kubernetes.io/component: nodes}
         spec:
+          affinity:
+            podAntiAffinity:
+              requiredDuringSchedulingIgnoredDuringExecution:
+                - {topologyKey: kubernetes.io/hostname, labelSelector: {matchLabels: *nodes}}
           automountServiceAccountToken: false
           enableServiceLinks: false
           securityContext: *user
@@ -101,6 +106,15 @@ spec:
             - {name: events, emptyDir: {}}    # stays empty, so the job finds its streams only on the head
             - *tokens
             - *tmp
+---
+# A drain evicts one of these pods at a time. The head is not covered, because it would block every drain of its node.
+apiVersion: policy/v1
+kind: PodDisruptionBudget
+metadata: {name: shop}
+spec:
+  minAvailable: 1    # CHANGE: the number of pods minus one. Pods of a RayCluster do not support maxUnavailable.
+  selector:
+    matchLabels: {app.kubernetes.io/part-of: shop, app.kubernetes.io/component: nodes}
 ---
 # Replica N listens on the job's ports plus N, in whichever pod Ray chooses. This name therefore resolves to all pods,
 # and a client uses the first address that accepts its connection.

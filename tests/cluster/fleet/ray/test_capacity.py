@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from trilith.cluster.fleet.ray.capacity import Machine, find, fits, lacking, scales
+from trilith.cluster.fleet.ray.node_check import has_fixed_size
 from trilith.cluster.fleet.ray.placement import PlacementRequest
 from trilith.job.schema.operator_sections import Apart, ResourcesSection
 
@@ -91,3 +92,25 @@ def test_a_new_run_lacks_what_no_machine_has_left(cpus, apart: Apart, missing: l
     free = {node: {"CPU": amount} for node, amount in cpus.items()}
     found = lacking(wanted, [("a", "events", ResourcesSection(1.0))], free)
     assert [room.what for room in found] == missing
+
+
+@pytest.mark.parametrize(
+    ("port", "config", "is_fixed"),
+    [
+        (6379, None, True),  # KubeRay without autoscaling
+        (6379, "provider: {type: local, head_ip: a, worker_ips: []}", True),
+        (6379, "provider: {type: local, coordinator_address: a}", False),
+        (6379, '{"provider": {"type": "aws"}}', False),
+        (16379, None, False),  # another cluster's, while this one's runs in another container
+    ],
+)
+def test_only_an_autoscaler_with_a_provider_adds_machines(tmp_path, port, config, is_fixed) -> None:
+    words = ["python", "-u", "/lib/ray/autoscaler/v2/monitor.py", f"--gcs-address=192.0.2.1:{port}"]
+    if config is not None:
+        (tmp_path / "config.yaml").write_text(config)
+        words.append(f"--autoscaling-config={tmp_path}/config.yaml")
+    log_monitor = ["python", "/lib/ray/_private/log_monitor.py", "--gcs-address=192.0.2.1:6379"]
+    for pid, command in enumerate([log_monitor, words, []]):
+        (tmp_path / str(pid)).mkdir()
+        (tmp_path / str(pid) / "cmdline").write_text("\0".join([*command, ""]))
+    assert has_fixed_size("6379", tmp_path) == is_fixed

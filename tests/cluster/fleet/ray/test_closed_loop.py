@@ -94,7 +94,7 @@ def test_every_impression_is_learned_once(
             "serve", serve, sync_interval="200ms", impressions={"item": "item_id", "top": TOP}
         ),
         admin=guarded.section("admin", "127.0.0.1:0"),
-        cluster={"encrypt": True, "workers": 2},
+        cluster={"encrypt": True, "workers": 2, "hang_timeout": "5s"},
     )
     job = JobText.read(file, spread=ProcessCounts(), serve=True)
     said: list[str] = []
@@ -134,6 +134,7 @@ def test_every_impression_is_learned_once(
             with time_limit(has_learned):
                 run.follow(has_learned, look, hold=True)
             assert "events is up again" in said
+            assert any(line.startswith("events exited: it was killed") for line in said)
             assert any(line.startswith("events is hung") for line in said)
             # This command lasts while one run stops and another starts, which is slow on a busy machine.
             replacing = "serve", file, "--cluster", cluster.address, "--replace", "--plain"

@@ -52,7 +52,7 @@ def coordinator(monkeypatch: pytest.MonkeyPatch) -> Coordinator:
 def test_one_that_gives_no_sign_of_life_for_five_seconds_is_ended_the_next_after_ten(
     coordinator: Coordinator,
 ) -> None:
-    reports = ActorCoordination("job", ManualClock())
+    reports = ActorCoordination("job", ManualClock(), 5.0)
     for waited_s in (5.0, 10.0):
         coordinator.answers = {"worker_delta", "pulse"}
         report(reports)
@@ -66,7 +66,7 @@ def test_one_that_gives_no_sign_of_life_for_five_seconds_is_ended_the_next_after
 def test_one_that_is_busy_starting_or_has_been_replaced_is_left_alone(
     coordinator: Coordinator,
 ) -> None:
-    reports = ActorCoordination("job", ManualClock())
+    reports = ActorCoordination("job", ManualClock(), 5.0)
     coordinator.answers = set()
     with pytest.raises(JobBusyError):  # it has not answered yet
         report(reports)
@@ -87,7 +87,7 @@ def test_a_lookup_that_times_out_at_the_head_does_not_fail_the_worker(
     def time_out(_: str) -> None:
         raise GetTimeoutError
 
-    reports = ActorCoordination("job", ManualClock())
+    reports = ActorCoordination("job", ManualClock(), 5.0)
     with monkeypatch.context() as patch:
         patch.setattr(coordination, "find_coordinator", time_out)
         with pytest.raises(JobBusyError, match="cannot look up the coordinator"):

@@ -62,7 +62,7 @@ def test_a_process_that_never_says_who_it_is_is_replaced(
             )
 
         said: list[str] = []
-        watching = ActorWatcher(SystemClock(), said.append)
+        watching = ActorWatcher(SystemClock(), said.append, 5.0)
         member = WatchedActor("silent", "silent", make)
         watching.add([member])
         watching.start()
@@ -73,10 +73,7 @@ def test_a_process_that_never_says_who_it_is_is_replaced(
         assert watching.wait_up([member], 200.0) == []
         watching.close()
         # On a busy machine it is known by then that its process has begun.
-        assert said[0] in (
-            "silent has not started after 0 s; restarting it",
-            "silent is hung (no response for 5 s); restarting it",
-        )
+        assert said[0].startswith(("silent has not started after 0 s", "silent is hung"))
     finally:
         ray.shutdown()
 
@@ -95,13 +92,13 @@ def test_a_process_that_hung_before_anybody_watched_is_replaced_as_soon_as_anoth
         hung = int(ray.get(actor.hello.remote()).process)
         os.kill(hung, signal.SIGSTOP)
         said: list[str] = []
-        watching = ActorWatcher(SystemClock(), said.append)
+        watching = ActorWatcher(SystemClock(), said.append, 5.0)
         member = WatchedActor("stopped", "stopped", lambda: actor)
         watching.add([member])
         watching.start()
         assert watching.wait_up([member], 200.0) == []
         watching.close()
         assert member.process != str(hung)
-        assert said[0] == "stopped is hung (no response for 5 s); restarting it"
+        assert said[0].startswith("stopped is hung (no response for 5 s); restarting it")
     finally:
         ray.shutdown()

@@ -1,0 +1,188 @@
+"""Choose the machines of a job's processes, so that the copies of a shard or of a served part are apart.
+
+Ray separates only the bundles of one placement group, and gives pending groups to the first machine that joins.
+"""
+
+from __future__ import annotations
+
+import math
+import threading
+from collections import Counter
+from dataclasses import replace
+from operator import attrgetter
+from typing import TYPE_CHECKING, NamedTuple
+
+from trilith.cluster.fleet.ray.capacity import demand, free_without, times_fitting
+from trilith.cluster.fleet.ray.internals import free_by_node
+from trilith.cluster.fleet.ray.names import first_replica_in
+from trilith.cluster.fleet.ray.placement import (
+    bundle_nodes,
+    groups_held,
+    release,
+    reserve,
+    wait_released,
+)
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Collection, Mapping, Sequence
+
+    from trilith.base.clock import Clock
+    from trilith.cluster.fleet.ray.placement import PlacementRequest
+
+# After one machine has joined, others may follow within this time. KubeRay's pods look for the head every 5 s.
+_JOIN_S = 20.0
+_POLL_S = 0.5
+
+
+class Placed(NamedTuple):
+    """A process on a machine. Processes with the same `role` and `number` are copies of each other."""
+
+    node: str
+    role: str
+    number: str
+
+
+class Layout(NamedTuple):
+    """Placement groups in the order in which to request them, and the expected result of crowded()."""
+
+    crowded: int
+    rooms: Sequence[PlacementRequest]
+
+
+def crowded(processes: Sequence[Placed]) -> int:
+    """Return how many processes have an earlier copy on their machine."""
+    return len(processes) - len(set(processes))
+
+
+class Spreader:
+    """Reserves a job's placement groups. Replica N is a copy of part N mod `parts`."""
+
+    def __init__(self, job: str, parts: int) -> None:
+        self._job = job
+        self._parts = parts
+
+    def placed(self, but: Collection[str] = ()) -> list[Placed]:
+        """Return the processes whose resources are reserved, except those of the groups named in `but`."""
+        return [
+            self._process(group, bundle, node)
+            for group, bundle, node in bundle_nodes(self._job)
+            if group not in but
+        ]
+
+    def layout(
+        self,
+        rooms: Sequence[PlacementRequest],
+        free: Mapping[str, Mapping[str, float]],
+        placed: Sequence[Placed],
+    ) -> Layout | None:
+        """Return the layout that best separates the copies, or None if the groups do not fit."""
+        # Copies choose one after another, so that each machine gets as many replicas.
+        by_copy = sorted(rooms, key=lambda room: self._process(room.name, 0, ""))
+        by_demand = sorted(by_copy, key=demand, reverse=True)
+        # Replicas that choose first are surely apart, but may leave no machine for a large process.
+        replicas_first = sorted(
+            by_demand, key=lambda room: first_replica_in(self._job, room.name) is None
+        )
+        found = (self._simulate(order, free, placed) for order in (replicas_first, by_demand))
+        return min(filter(None, found), key=attrgetter("crowded"), default=None)
+
+    def reserve(
+        self,
+        rooms: Sequence[PlacementRequest],
+        timeout_s: float,
+        notify: Callable[[str], None],
+        clock: Clock,
+        *,
+        num_cpus: float | None = None,
+        on_wait: Callable[[Sequence[PlacementRequest]], None] = lambda _: None,
+        machines_before: float = math.inf,
+    ) -> None:
+        """Reserve groups like placement.reserve(), and start over if new machines allow a better layout.
+
+        machines_before: The number of machines when the command began. If there are more, others may follow.
+        """
+        held = groups_held(self._job)
+        rooms = [room for room in rooms if room.name not in held]
+        names = {room.name for room in rooms}
+        machines, quiet_s = set(free_by_node()), clock.monotonic_s()
+        until_s = quiet_s + timeout_s
+        quiet_s += _JOIN_S if len(machines) > machines_before else 0.0
+
+        def plan() -> Layout | None:
+            return self.layout(rooms, free_without(names), self.placed(but=names))
+
+        layout = plan()
+        may_improve = layout is None
+
+        def review(missing: Sequence[PlacementRequest]) -> None:
+            nonlocal machines, quiet_s, layout, may_improve
+            if missing:
+                on_wait(missing)
+            if (now := set(free_by_node())) - machines:
+                machines, quiet_s, may_improve = now, clock.monotonic_s() + _JOIN_S, True
+            better = plan() if may_improve and clock.monotonic_s() < until_s else None
+            if better and (missing or better.crowded < crowded(self.placed())):
+                layout, may_improve = better, False
+                raise _BetterLayoutError
+
+        while rooms:
+            try:
+                wanted = layout.rooms if layout else rooms
+                reserve(wanted, timeout_s, notify, clock, num_cpus=num_cpus, on_wait=review)
+                while crowded(self.placed()):
+                    review(())
+                    if clock.monotonic_s() >= min(quiet_s, until_s):
+                        break
+                    threading.Event().wait(_POLL_S)
+                break
+            except BaseException as error:
+                release(self._job, [*names])
+                if not isinstance(error, _BetterLayoutError):
+                    raise
+                wait_released([*names], clock)
+                timeout_s = max(round(until_s - clock.monotonic_s()), _JOIN_S)
+
+    def _simulate(
+        self,
+        rooms: Sequence[PlacementRequest],
+        free: Mapping[str, Mapping[str, float]],
+        placed: Sequence[Placed],
+    ) -> Layout | None:
+        """Put each process on the machine with the fewest copies of it, and then on the emptiest."""
+        left = {node: dict(amounts) for node, amounts in free.items()}
+        copies = Counter(placed)
+        replicas = Counter(one.node for one in placed if one.role == "replica")
+        chosen = []
+        for room in rooms:
+            allowed = set(left)
+            for number, bundle in enumerate(room.bundles):
+                process = self._process(room.name, number, "")
+                is_replica = process.role == "replica"
+                ranked = [
+                    (copies[process._replace(node=node)], is_replica * replicas[node], -times, node)
+                    for node in allowed
+                    if (times := times_fitting(left[node], bundle)) > 0
+                ]
+                if not ranked:
+                    return None
+                node = min(ranked)[-1]
+                left[node] |= {name: left[node][name] - amount for name, amount in bundle.items()}
+                copies[process._replace(node=node)] += 1
+                replicas[node] += is_replica
+                if room.apart == "required":
+                    allowed.remove(node)
+            is_steered = room.processes == 1 and room.apart == "preferred"
+            chosen.append(replace(room, preferred_node=node) if is_steered else room)
+        # Ray spreads the other groups itself, over the capacity that remains.
+        chosen.sort(key=lambda room: room.preferred_node is None)
+        return Layout(crowded([*copies.elements()]), chosen)
+
+    def _process(self, group: str, bundle: int, node: str) -> Placed:
+        if (first := first_replica_in(self._job, group)) is not None:
+            return Placed(node, "replica", str((first + bundle) % self._parts))
+        role, _, number = group.removeprefix(f"{self._job}.").partition("-")
+        return Placed(node, role, number)
+
+
+class _BetterLayoutError(Exception):
+    """The reservation must start over."""

@@ -1,0 +1,146 @@
+"""Copies get different machines whenever enough exist, also if the machines join one by one."""
+
+from __future__ import annotations
+
+from collections import Counter
+from dataclasses import replace
+from types import SimpleNamespace
+
+import pytest
+
+from trilith.base.clock import ManualClock
+from trilith.cluster.errors import ClusterTooSmallError
+from trilith.cluster.fleet.ray import spreading
+from trilith.cluster.fleet.ray.placement import job_placements, replica_placements
+from trilith.cluster.fleet.ray.spreading import Spreader
+from trilith.job.schema.operator_sections import ClusterSection, ResourcesSection, RolesSection
+
+PLAN = ClusterSection(shards=2, standbys=0, workers=1, replicas=2)
+
+
+class Ray:
+    """Places each group as soon as it fits, as Ray does. `machines` has the CPUs and the time of joining."""
+
+    def __init__(self, monkeypatch, **machines: tuple[float, float]) -> None:
+        self.machines, self.clock, self.groups = machines, ManualClock(), {}
+        self.began_s, self.reservations = self.clock.monotonic_s(), 0
+        for function, fake in {
+            "reserve": self._reserve,
+            "release": lambda _, names: [self.groups.pop(name, None) for name in names],
+            "wait_released": lambda *_: True,
+            "groups_held": lambda _: [*self.groups],
+            "free_by_node": self._free,
+            "free_without": self._free,
+            "bundle_nodes": lambda _: [
+                (name, number, node)
+                for name, (_, nodes) in self.groups.items()
+                for number, node in enumerate(nodes)
+            ],
+            "threading": SimpleNamespace(Event=lambda: SimpleNamespace(wait=self.clock.advance_s)),
+        }.items():
+            monkeypatch.setattr(spreading, function, fake)
+
+    @property
+    def elapsed_s(self) -> float:
+        return self.clock.monotonic_s() - self.began_s
+
+    def start(self, plan=PLAN, parts=1, **options) -> None:
+        Spreader("job", parts).reserve(
+            job_placements("job", plan), 60.0, print, self.clock, **options
+        )
+
+    def nodes(self, group: str) -> list[str]:
+        """Return the machines of all groups whose name starts like this, in the order of the names."""
+        names = sorted(name for name in self.groups if name.startswith(f"job.{group}"))
+        return [node for name in names for node in self.groups[name][1]]
+
+    def _free(self, but=()):
+        used = Counter()
+        for name, (cpus, nodes) in self.groups.items():
+            for node in nodes if name not in but else ():
+                used[node] += cpus
+        there = {
+            node: cpus for node, (cpus, at_s) in self.machines.items() if at_s <= self.elapsed_s
+        }
+        return {node: {"CPU": cpus - used[node]} for node, cpus in there.items()}
+
+    def _place(self, room) -> bool:
+        free, nodes = {node: one["CPU"] for node, one in self._free().items()}, []
+        for _ in range(room.processes):
+            able = [node for node in free if free[node] >= room.needs.num_cpus]
+            able = [node for node in able if room.apart == "preferred" or node not in nodes]
+            if not able:
+                return False
+            nodes.append(
+                max(able, key=lambda n: (n == room.preferred_node, n not in nodes, free[n]))
+            )
+            free[nodes[-1]] -= room.needs.num_cpus
+        self.groups[room.name] = room.needs.num_cpus, nodes
+        return True
+
+    def _reserve(self, rooms, timeout_s, _, clock, *, on_wait, **__) -> None:
+        self.reservations += 1
+        until_s = self.elapsed_s + timeout_s
+        on_wait(rooms)
+        while rooms := [room for room in rooms if not self._place(room)]:
+            if self.elapsed_s >= until_s:
+                raise ClusterTooSmallError(timeout_s, [], [])
+            on_wait(rooms)
+            clock.advance_s(0.5)
+
+
+@pytest.mark.parametrize(("parts", "machines"), [(2, 2), (2, 4), (3, 3), (4, 2), (1, 2)])
+def test_the_copies_of_each_part_are_apart(monkeypatch, parts: int, machines: int) -> None:
+    ray = Ray(monkeypatch, **{f"m{number}": (8, 0) for number in range(machines)})
+    ray.start(replace(PLAN, replicas=2 * parts), parts)
+    nodes = ray.nodes("replicas")
+    assert all(nodes[part] != nodes[part + parts] for part in range(parts))
+    assert set(Counter(nodes).values()) == {2 * parts // machines}
+    assert (ray.reservations, ray.elapsed_s) == (1, 0)
+
+
+def test_added_copies_avoid_the_machines_of_their_part(monkeypatch) -> None:
+    ray = Ray(monkeypatch, a=(8, 0), b=(8, 0))
+    ray.start(PLAN, parts=2)
+    more = replica_placements("job", replace(PLAN, replicas=4), {"kept": range(2)})
+    Spreader("job", 2).reserve(more, 60.0, print, ray.clock)
+    assert ray.nodes("replicas") in ([*"abba"], [*"baab"])
+
+
+@pytest.mark.parametrize("apart", ["preferred", "required"])
+@pytest.mark.parametrize(("cpus", "standbys"), [(3, 0), (4, 1), (16, 0), (16, 1)])
+def test_copies_are_apart_if_machines_join_one_by_one(monkeypatch, apart, cpus, standbys) -> None:
+    ray = Ray(monkeypatch, head=(0.4, 0), a=(cpus, 4), b=(cpus, 12))
+    ray.start(replace(PLAN, standbys=standbys, replicas_apart=apart))
+    assert sorted(ray.nodes("replicas")) == ["a", "b"]
+    assert len(set(ray.nodes("shard-0"))) == len(set(ray.nodes("shard-1"))) == 1 + standbys
+    assert ray.elapsed_s < 14
+
+
+def test_a_machine_that_joined_earlier_in_the_start_announces_others(monkeypatch) -> None:
+    ray = Ray(monkeypatch, head=(0, 0), a=(16, 0), b=(16, 5))
+    ray.start(machines_before=1)
+    assert sorted(ray.nodes("replicas")) == ["a", "b"]
+
+
+@pytest.mark.parametrize(("joins_s", "waited_s"), [(0, 0), (4, 24), (55, 60)])
+def test_one_machine_takes_all_copies_after_a_bounded_wait(monkeypatch, joins_s, waited_s) -> None:
+    ray = Ray(monkeypatch, a=(16, joins_s))
+    ray.start()
+    assert (ray.nodes("replicas"), ray.elapsed_s) == (["a", "a"], pytest.approx(waited_s, abs=1))
+
+
+@pytest.mark.parametrize(("small", "large", "worker", "machines"), [(2, 3, 2, 2), (3, 4, 4, 1)])
+def test_replicas_are_apart_unless_a_large_process_then_fits_nowhere(
+    monkeypatch, small, large, worker, machines
+) -> None:
+    ray = Ray(monkeypatch, a=(small, 0), b=(large, 0))
+    ray.start(replace(PLAN, shards=1, resources=RolesSection(worker=ResourcesSection(worker))))
+    assert len(set(ray.nodes("replicas"))) == machines
+
+
+def test_nothing_stays_reserved_on_a_cluster_that_is_too_small(monkeypatch) -> None:
+    ray = Ray(monkeypatch, a=(2, 0), b=(2, 30))
+    with pytest.raises(ClusterTooSmallError):
+        ray.start()
+    assert (ray.groups, ray.elapsed_s) == ({}, 60)
