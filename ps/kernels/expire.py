@@ -84,19 +84,23 @@ def count_overdue(t: TableArrays, layout: RowLayout, policies: SlotPolicies, clo
 
 @inlined
 def evict_one(t: TableArrays, layout: RowLayout, policies: SlotPolicies, removed: U64) -> None:
-    """Evict the least recently seen row of a sample, and append its feature ID to `removed`."""
+    """Evict the least recently seen row of a sample, and append its feature ID to `removed`.
+
+    Rows with equal times are ordered by the stamp of their last change (TableRows.next_epoch).
+    """
     used = t.counters[NEXT_ROW]
     hand = t.counters[HAND]
     oldest_row = np.int64(-1)
-    oldest_s = np.int64(0)
+    oldest_s = oldest_stamp = np.int64(0)
     compared = 0
     for _ in range(used):
         if hand >= used:
             hand = 0
         if is_live(t, layout, hand):
             seen_s = np.int64(load(t.meta, hand * layout.stride + layout.last_seen_at))
-            if oldest_row < 0 or seen_s < oldest_s:
-                oldest_row, oldest_s = np.int64(hand), seen_s
+            stamp = np.int64(load(t.meta, hand * layout.stride + layout.epoch_at))
+            if oldest_row < 0 or seen_s < oldest_s or (seen_s == oldest_s and stamp < oldest_stamp):
+                oldest_row, oldest_s, oldest_stamp = np.int64(hand), seen_s, stamp
             compared += 1
         hand += 1
         if compared == _EVICTION_SAMPLE:

@@ -113,7 +113,13 @@ def train_in_one_second(shard, seal_every=None):
     return shard.table("rows")
 
 
-@pytest.mark.parametrize("spec", [ShardSpec("m", (ROWS,), memory_bytes=32_000, evicts=True)])
+@pytest.mark.parametrize(
+    "spec",
+    [
+        ShardSpec("m", (ROWS,), memory_bytes=32_000, evicts=True),
+        ShardSpec("m", (replace(ROWS, capacity_rows=1_000, on_full="evict"),)),
+    ],
+)
 def test_eviction_keeps_the_ids_in_use_if_all_event_times_are_equal(spec):
     shard, sealed = Shard(spec), Shard(spec)
     table = train_in_one_second(shard)

@@ -47,11 +47,12 @@ def test_a_prediction_never_reads_a_row_that_was_evicted():
     def new_shard():
         return example_streams.shard_of(capacity_rows=16, on_full="evict")
 
-    shard, plain = new_shard(), new_shard()
-    found = shard.learn_examples(replace(stream.examples(0, 200), slates=slates))
+    found = new_shard().learn_examples(replace(stream.examples(0, 200), slates=slates))
     for first in range(0, 200, 2):
+        plain = new_shard()
+        if first:  # in one push too, because eviction prefers the rows of earlier pushes
+            plain.learn_examples(stream.examples(0, first))
         own = stream.examples(first + 1, first + 2)
         bias, *weights = plain.pull_dense()["linear"]
         logit = bias + own.inputs[0] @ weights + plain.table("t").pull(own.fids)[:, 0] @ own.values
         assert found[first + 1] == pytest.approx(1 / (1 + np.exp(-logit)), abs=1e-5)
-        plain.learn_examples(stream.examples(first, first + 2))
