@@ -61,7 +61,7 @@ class EarlyStopping:
         # A saved loss is void if it is that of other records, or if a failover has undone training.
         if size != now.held_out or now.made > self._made(now):
             now = PassProgress(now.stream_end, now.partition, now.passes, now.records, size)
-        stream.ledger.passes = now
+        stream.ledger.passes = now._replace(generation=stream.assignment.generation)
         return self._until
 
     def is_over(self, loss_of: Callable[[Iterable[Prepared]], float]) -> bool:

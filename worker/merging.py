@@ -23,13 +23,15 @@ def merge_states(states: Sequence[WorkerState]) -> WorkerState | None:
     """
     if len(states) <= 1:
         return states[0] if states else None
+    passes = (state.passes for state in states if state.passes)
     return WorkerState(
         metrics=_metrics([state.metrics for state in states]),
         quarantine=_quarantine([state.quarantine for state in states]),
         positions=_furthest(state.positions for state in states),
         event_ts_us=max(state.event_ts_us for state in states),
         **{name: sum(getattr(state, name) for state in states) for name in COUNTS},
-        passes=max((state.passes for state in states if state.passes), default=None),
+        # An assignment that has ended keeps its progress, however many records it covered.
+        passes=max(passes, key=lambda one: (one.generation, one), default=None),
     )
 
 

@@ -33,10 +33,11 @@ COUNTS = ("examples", "batches_dropped", "positions_skipped", "late", "retimed",
 
 
 class PassProgress(NamedTuple):
-    """A worker's early stopping (worker.early_stopping). Progress on later data compares as greater.
+    """A worker's early stopping (worker.early_stopping).
 
     stream_end: The sum of the first pass's final offsets. partition: The worker's first partition.
     records: The new records, including `held_out`. made, best_at: The passes at the last check, and the best.
+    generation: The fencing token of the assignment that made this progress. It is not saved.
     """
 
     stream_end: int
@@ -48,6 +49,7 @@ class PassProgress(NamedTuple):
     best_at: float = 1.0
     best_loss: float = float("inf")
     has_stopped: bool = False
+    generation: int = 0
 
     def facts(self) -> dict[str, Any]:
         """Return the number of passes and its reason, as JSON-compatible values."""
@@ -102,7 +104,8 @@ class WorkerState:
                 "event_ts_us": self.event_ts_us,
                 "late": self.late,
                 "retimed": self.retimed,
-                **{name: one for name in (*_RARE, "passes") if (one := getattr(self, name))},
+                **{name: one for name in _RARE if (one := getattr(self, name))},
+                **({"passes": self.passes[:-1]} if self.passes else {}),
             }
         )
         if len(plain) > _MOST_BYTES:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from itertools import permutations
 
 import numpy as np
@@ -13,7 +14,7 @@ from trilith.worker.errors import WorkerStateError
 from trilith.worker.merging import merge_states
 from trilith.worker.metrics.progressive import MetricsSpec, ProgressiveMetrics
 from trilith.worker.quarantine import QuarantineState
-from trilith.worker.state import WorkerState
+from trilith.worker.state import PassProgress, WorkerState
 
 SPEC = MetricsSpec(
     window_s=None, total_bins=64, group_by=("g",), group_capacity=8, group_bins=16, frozen_s=None
@@ -121,3 +122,12 @@ def test_metrics_that_are_none_cannot_be_added_up() -> None:
     for metrics in ({}, {"spec": {"window": 3}}, {"spec": {"group_by": ()}}):
         with pytest.raises(WorkerStateError, match="cannot merge the workers' metrics"):
             merge_states([state_of(1), WorkerState(metrics)])
+
+
+def test_passes_are_those_of_the_latest_assignment() -> None:
+    ended = PassProgress(60_000, "a", 3, 60_000, 6_000, generation=2)
+    latest = PassProgress(31_000, "a", 3, 30_000, 3_000, made=1.3, generation=3)
+    states = [replace(state_of(0), passes=one) for one in (ended, latest)]
+    for state in (merge_states(states), merge_states(states[::-1])):
+        assert state.passes == latest
+        assert WorkerState.decode(state.encode()).passes == latest._replace(generation=0)
