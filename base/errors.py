@@ -308,3 +308,9 @@ class CodeMismatchError(PsError):
             f"{where} on node {node} runs {found}, but the job runs {own}; install the same versions of "
             "trilith and Python on that node, and restart it"
         )
+
+
+def fault_of(message: str) -> str:
+    """Return an error message without the paths and numbers in which repeats of one fault differ."""
+    words = message.split()
+    return " ".join(one for one in words if "/" not in one and not any(map(str.isdigit, one)))

@@ -185,9 +185,15 @@ def prune(
                 "--keep-checkpoints, --keep-age and --keep-bytes, or stop the job first"
             )
         if job is not None and not is_dry_run:
-            return operate(
+            done = operate(
                 job, operation_names.PRUNE, "deleting", partial(job.prune, dry_run=False)
             )
+            if not done.checkpoints:
+                session.notify(
+                    "all checkpoints are within store.keep; to free more space, stop the job and run "
+                    "ps-admin prune --keep-checkpoints N"
+                )
+            return done
         with progress("looking for what to delete" if is_dry_run else "deleting"):
             if job is None:
                 return session.store().prune(*limits, dry_run=is_dry_run)

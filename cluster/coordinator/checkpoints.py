@@ -15,6 +15,7 @@ from trilith.base.errors import (
     ShardUnavailableError,
     StaleTermError,
     StoreError,
+    fault_of,
 )
 from trilith.cluster.coordinator.leaders import while_progressing
 from trilith.cluster.coordinator.operation_tracker import NO_REPORTER
@@ -303,6 +304,8 @@ class Checkpoints:
         if whole:
             answers.raise_first()
         saved.blocks = dict(answers.results)
+        for shard in saved.heads():
+            self._last_errors.pop(shard, None)
         self._drop_replaced(saved, whole=whole)
         self._rows |= {shard: block.rows for shard, block in saved.blocks.items()}
 
@@ -336,9 +339,11 @@ class Checkpoints:
                     self._report(shard, error)
 
     def _report(self, shard: int, error: PsError) -> None:
-        if self._last_errors.get(shard) != str(error):
-            self._last_errors[shard] = str(error)
+        """Log a fault once, however many shards and checkpoints it affects."""
+        fault = fault_of(str(error))
+        if fault not in tuple(self._last_errors.values()):
             self._job.notify(f"shard {shard} was not saved: {error}")
+        self._last_errors[shard] = fault
 
     @property
     def is_cutting(self) -> bool:

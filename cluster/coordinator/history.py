@@ -7,7 +7,7 @@ import math
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-from trilith.base.errors import PsError
+from trilith.base.errors import PsError, fault_of
 from trilith.base.formatting import instant
 from trilith.cluster.coordinator.reports import CATCHING_UP
 from trilith.ingest.errors import SourceError
@@ -111,8 +111,8 @@ class HistorySwitch:
             job.ownership.revoke(job.ownership.skips, job.members.merged(), stage="live")  # 5
         except (PsError, SourceError) as error:
             is_replaced = isinstance(error, PsError) and job.lifecycle.stop_if_replaced(error)
-            if not is_replaced and str(error) != self._reported:
-                self._reported = str(error)
+            if not is_replaced and fault_of(str(error)) != self._reported:
+                self._reported = fault_of(str(error))
                 job.notify(
                     f"the history is finished, but the live stream cannot start yet: {error}"
                 )

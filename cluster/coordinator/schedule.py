@@ -5,7 +5,7 @@ from __future__ import annotations
 from functools import partial
 from typing import TYPE_CHECKING
 
-from trilith.base.errors import NonFiniteWeightsError, PsError
+from trilith.base.errors import NonFiniteWeightsError, PsError, fault_of
 from trilith.cluster.coordinator.pace import checkpoint_s, seal_s
 from trilith.worker.errors import WorkerStateError
 
@@ -97,12 +97,15 @@ class Schedule:
         self._repeat(_RENEW_S, self._job.store.check)
 
     def _repeat(self, every_s: float, do: Callable[[], object]) -> None:
-        job, reported = self._job, None
+        job, reported, newest = self._job, None, self._job.store.newest
         while not job.lifecycle.stopped.wait(max(every_s, _LEAST_PAUSE_S)):
             error = self._attempt(do)
-            if error is not None and error != reported:
+            if error is not None and fault_of(error) != reported:
                 job.notify(f"{error}; training continues, and saving will be retried")
-            reported = error
+                reported, newest = fault_of(error), job.store.newest
+            elif error is None and job.store.newest is not newest:
+                # Only a checkpoint ends the fault, because most calls write nothing.
+                reported = None
 
     def _attempt(self, do: Callable[[], object]) -> str | None:
         try:

@@ -6,7 +6,7 @@ import threading
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
-from trilith.base.errors import PsError
+from trilith.base.errors import PsError, fault_of
 from trilith.base.units import Routine
 from trilith.cluster.coordinator.leaders import live_processes
 from trilith.cluster.coordinator.memory import MemoryForecast
@@ -101,9 +101,9 @@ class Supervisor:
                 fault = None if job.lifecycle.stop_if_replaced(error) else str(error)
             except Exception as error:  # noqa: BLE001  # reported and retried
                 fault = f"supervision: {type(error).__name__}: {error}"
-            if fault is not None and fault != reported:
+            if fault is not None and fault_of(fault) != reported:
                 job.notify(fault)
-            reported = fault
+            reported = fault and fault_of(fault)
 
     def watch(self) -> None:
         """Run the loop that triggers supervision and leader election whenever a process starts or exits."""

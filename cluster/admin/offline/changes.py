@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from trilith.base.clock import SystemClock
-from trilith.base.errors import SpecError
+from trilith.base.errors import SpecError, StoreUnavailableError
 from trilith.cluster.coordinator.reports import PruneReport, ReshardReport
 from trilith.ps.block.block import Cursor
 from trilith.ps.store.catalog import CheckpointCatalog
@@ -31,6 +31,9 @@ if TYPE_CHECKING:
 # Long enough to delete many files. A command killed on another machine blocks the store for this long; one
 # killed on this machine does not block it.
 _LEASE_S = 300.0
+
+# Deleting this many manifests makes room for the lease records of one command.
+_MANIFESTS_PER_LEASE = 4
 
 # The same as a job's default for compaction.
 _RESHARD_MEMORY_BYTES = 512 << 20
@@ -61,8 +64,18 @@ def prune(location: Location, limits: KeepSection, *, dry_run: bool, clock: Cloc
     if dry_run:
         plan = prune_store(catalog, limits, now_us=clock.now_us(), dry_run=True)
     else:
-        with store_lease(location, "prune", above=catalog.newest_cursor().generation):
+        with ExitStack() as lease:
+            above, first = catalog.newest_cursor().generation, tuple[Cursor, ...]()
+            try:
+                lease.enter_context(store_lease(location, "prune", above=above))
+            except StoreUnavailableError:
+                # A full disk has no room for the lease. Deleting a manifest damages no other checkpoint.
+                planned = prune_store(catalog, limits, now_us=clock.now_us(), dry_run=True)
+                first = planned.checkpoints[:_MANIFESTS_PER_LEASE]
+                location.delete([manifest_name(at) for at in first])
+                lease.enter_context(store_lease(location, "prune", above=above))
             plan = prune_store(catalog, limits, now_us=clock.now_us())
+            plan = replace(plan, checkpoints=(*first, *plan.checkpoints))
     return PruneReport(
         dry_run=dry_run,
         checkpoints=tuple(at.epoch for at in plan.checkpoints),

@@ -14,6 +14,7 @@ from tests.ps.store.models import pulled, rows_of, specs
 from trilith.base.errors import StoreUnavailableError
 from trilith.ps.block.block import Cursor
 from trilith.ps.store.catalog import CheckpointCatalog
+from trilith.ps.store.local import LocalLocation
 from trilith.ps.store.location import UNFINISHED
 from trilith.ps.store.names import block_name
 from trilith.ps.store.opening import open_location
@@ -63,6 +64,23 @@ def test_prune_keeps_what_its_limits_allow(tmp_path: Path) -> None:
     assert kept.output == "would delete 0 checkpoints and 0 files, 0 B\n"
     one = run("prune", "--keep-bytes", "1", "--yes", "-t", tmp_path)
     assert "deleted 1 checkpoint (epoch 3) and " in one.output
+
+
+def test_prune_makes_room_for_its_lease_on_a_full_disk(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    make_store(tmp_path, epochs=7)
+    create, oldest = LocalLocation.create, min((tmp_path / "commits").iterdir())
+
+    def create_unless_full(location: LocalLocation, name: str, data: bytes) -> bool:
+        if oldest.exists():
+            raise StoreUnavailableError("the disk is full")
+        return create(location, name, data)
+
+    monkeypatch.setattr(LocalLocation, "create", create_unless_full)
+    result = run("prune", "--keep-checkpoints", 2, "--yes", "-t", tmp_path)
+    assert "deleted 5 checkpoints (epochs 1 to 5)" in result.output
+    assert run("verify", "-t", tmp_path).exit_code == 0
 
 
 def test_prune_counts_the_bytes_of_leftovers(tmp_path: Path) -> None:

@@ -262,3 +262,29 @@ def test_the_example_count_is_exact_without_faults(make_world: Callable[..., Wor
     world = make_world(workers=3, lengths={f"p{number}": 20 for number in range(5)})
     world.start()
     assert WorkerState.decode(world.finish_and_check().worker).examples == 100
+
+
+@pytest.mark.parametrize(("folder", "every_s"), [("blocks", 0.25), ("commits", 6.0)])
+def test_each_outage_of_the_store_is_logged_once(
+    make_world: Callable[..., World], monkeypatch: pytest.MonkeyPatch, folder: str, every_s: float
+) -> None:
+    world = make_world(lengths={"p": 40}, checkpoint_every_s=every_s)
+    world.stream.limit, failed = 10, []
+    world.start()
+    writer = world.cluster.store.writer
+
+    def write_to_full_disk(name: str) -> object:
+        if name.startswith(folder):
+            failed.append(name)
+            raise StoreUnavailableError(f"/store/{name} could not be written: the disk is full")
+        return writer(name)
+
+    for outages, limit in enumerate((20, 30), 1):
+        with monkeypatch.context() as patch:
+            patch.setattr(world.cluster.store, "writer", write_to_full_disk)
+            failed.clear()
+            world.train_to(limit)
+            world.until(lambda: len(set(failed)) >= 4, "several writes have failed")
+        assert sum("the disk is full" in line for line in world.messages) == outages
+        world.train_to(limit, saved=True)
+        world.scheduler.sleep(1)
