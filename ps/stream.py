@@ -12,6 +12,9 @@ if TYPE_CHECKING:
 # partition -> the first offset that has not been applied yet.
 Positions = dict[str, int]
 
+# In the ranges to skip, this name stands for all partitions, and its ranges are event times in microseconds.
+EVENT_TIME = "@event_time_us"
+
 
 @dataclass(frozen=True, slots=True)
 class Span:
@@ -40,6 +43,21 @@ _STAGED = re.compile(r"(history|live)@([0-9]+)/")
 def title_of(partition: str) -> str:
     """Return a partition's display name, such as "monday.csv" for "monday.csv@0123456789ab"."""
     return _FINGERPRINT.sub("", _STAGED.sub(r"\1/", partition, count=1))
+
+
+def titles_of(partitions: Iterable[str]) -> dict[str, str]:
+    """Return the display name of each partition of a stream.
+
+    An event log's further partitions are named after their subfolders, so "1" is shown as "examples/1".
+    """
+    titles = {name: title_of(name) for name in partitions}
+    parts = {name: title.rpartition("/") for name, title in titles.items() if has_fingerprint(name)}
+    first = {stage: titles[name] for name, (stage, _, own) in parts.items() if not own.isdecimal()}
+    return titles | {
+        name: f"{first[stage]}/{own}"
+        for name, (stage, _, own) in parts.items()
+        if own.isdecimal() and stage in first
+    }
 
 
 def has_fingerprint(partition: str) -> bool:

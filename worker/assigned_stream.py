@@ -22,6 +22,7 @@ from trilith.base.errors import NotLeadingError, ShardUnavailableError
 from trilith.ingest.sources.passes import LABELS, name_in_pass
 from trilith.model.assemble import select
 from trilith.ps.client import RoutingClient
+from trilith.ps.store.retired import expanded
 from trilith.ps.stream import oldest
 from trilith.worker.ledger import Ledger
 from trilith.worker.metrics.heads import new_metrics
@@ -134,6 +135,12 @@ class AssignedStream:
             if name in all_had:
                 counted[name] = max(all_had[name], counted.get(name, 0))
         return counted
+
+    @property
+    def all_states(self) -> Sequence[Positions]:
+        """`states` with the retired offsets. Without them, a source would treat those files as never read."""
+        retired = self.assignment.retired
+        return [expanded(one, retired) for one in self.states] if retired else self.states
 
     @property
     def is_even(self) -> bool:

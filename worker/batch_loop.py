@@ -131,7 +131,7 @@ class BatchLoop:
         """Read the rest of the first pass to find its last batches. Return False if interrupted."""
         own = stream.assignment
         alignment = self._alignment(own, client, lambda: False)
-        arguments = own.partitions, stream.states, own.skips, False, lambda: False, None, None
+        arguments = own.partitions, stream.all_states, own.skips, False, lambda: False, None, None
         with Prefetcher(next(self._open_stream(*arguments))[1]) as ahead, suppress(StopIteration):
             while interruption() is None:
                 if (prepared := ahead.next_within(_QUIET_S)) is not IDLE:
@@ -160,7 +160,7 @@ class BatchLoop:
 
         alignment = None if only_uneven else self._alignment(own, client, is_over)
         passes = self._open_stream(  # 3
-            own.partitions, stream.states, own.skips, only_uneven, is_over, alignment, until
+            own.partitions, stream.all_states, own.skips, only_uneven, is_over, alignment, until
         )
         for number, batches in passes:
             # Validate on the first pass only. Later passes would inflate the metrics.

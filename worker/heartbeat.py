@@ -35,6 +35,7 @@ class Assignment:
         worker counts from zero, the coordinator sums the counts, and an open metrics window loses its exact
         AUC.
     partitions_in_job: The total number of partitions across all workers.
+    retired: The offsets of deleted input files, of which the shards hold only the sums (ADR 0129).
     """
 
     generation: int
@@ -43,6 +44,7 @@ class Assignment:
     state: WorkerState | None = None
     continues: bool = False
     partitions_in_job: int = 0
+    retired: Positions = field(default_factory=dict)
 
     @property
     def is_idle(self) -> bool:

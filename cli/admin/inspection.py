@@ -12,7 +12,7 @@ from trilith.base.errors import SpecError
 from trilith.cli.admin.options import TableName, on_target
 from trilith.cli.admin.progress import progress
 from trilith.cli.admin.session import Session  # noqa: TC001  # on_target reads it
-from trilith.ps.stream import title_of
+from trilith.ps.stream import titles_of
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -299,7 +299,8 @@ def _diff_rendered(report: CheckpointDiff) -> Any:
         parts.append(dense)
     if report.positions:
         moved = screen.table_of("partition", "before", "after", text=("partition",))
-        for partition, (before, after) in report.positions.items():
-            moved.add_row(title_of(partition), formatting.number(before), formatting.number(after))
+        for partition, title in titles_of(report.positions).items():
+            before, after = report.positions[partition]
+            moved.add_row(title, formatting.number(before), formatting.number(after))
         parts.append(moved)
     return Group(*parts)

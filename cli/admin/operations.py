@@ -54,13 +54,22 @@ def rollback(
     session: Session,
     which: CheckpointArgument,
     skip: Annotated[
-        list[str],
+        list[str] | None,
         typer.Option(
             "--skip",
             metavar="PARTITION:BEGIN-END",
             help="Skip this offset range of a stream partition (END is exclusive). Repeatable.",
         ),
-    ],
+    ] = None,
+    skip_time: Annotated[
+        list[str] | None,
+        typer.Option(
+            "--skip-time",
+            metavar="BEGIN/END",
+            help="Skip this range of event times in all partitions (ISO 8601, UTC by default, END is "
+            "exclusive). Repeatable.",
+        ),
+    ] = None,
     yes: Yes = False,
     dry_run: DryRun = False,
 ) -> None:
@@ -69,17 +78,20 @@ def rollback(
     The job restores the checkpoint, updates the serving replicas, and replays the stream without the given
     ranges. The command shows a dry run and asks for confirmation first.
 
-    Ranges must start at or after the checkpoint's stream positions. Ranges skipped by an earlier rollback
-    stay skipped only if the checkpoint records them or you give them again. The job saves a checkpoint first,
-    which you can restore to undo the rollback. To skip nothing, use restore.
+    Ranges must start at or after the checkpoint's stream positions, or after its event time. Ranges skipped by
+    an earlier rollback stay skipped only if the checkpoint records them or you give them again. The job saves
+    a checkpoint first, which you can restore to undo the rollback. To skip nothing, use restore.
 
     \b
     Examples:
       ps-admin rollback 1100 --skip clicks/0:7000-9000 --dry-run
       ps-admin rollback 1100 --skip clicks/0:7000-9000 --skip clicks/1:6500-8800
+      ps-admin rollback 1100 --skip-time 2026-12-01T09:00/2026-12-01T11:30
       ps-admin rollback before-launch --skip clicks/0:7000-9000 --yes --json
     """
-    _roll_back(session, which, skips_of(skip), yes=yes, dry_run=dry_run)
+    if not skip and not skip_time:
+        raise SpecError("there is nothing to skip; pass --skip or --skip-time, or use restore")
+    _roll_back(session, which, skips_of(skip or (), skip_time or ()), yes=yes, dry_run=dry_run)
 
 
 @on_target
@@ -333,7 +345,9 @@ def _rollback_text(report: RollbackReport) -> str:
     from trilith.cli.admin import screen
 
     would = "would go" if report.dry_run else "went"
-    skips, again = screen.skips(report.skips), screen.skips(report.learned_again)
+    skips, again = (
+        screen.skips(one, report.positions) for one in (report.skips, report.learned_again)
+    )
     lines = [
         f"{would} back from epoch {report.from_epoch} to {report.to_epoch}",
         f"  replicas: {report.rows_changed:,} rows to change, {report.rows_removed:,} to remove",

@@ -4,17 +4,19 @@ from __future__ import annotations
 
 import inspect
 import re
+from datetime import MAXYEAR, datetime
 from functools import wraps
 from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
 from trilith.base.errors import SpecError
-from trilith.base.units import parse_duration, parse_size
+from trilith.base.units import parse_duration, parse_size, timestamp_us
 from trilith.cli.admin.exit_codes import exit_codes
 from trilith.cli.admin.session import Session
 from trilith.cli.terminal.access_options import OPTIONS, Access, with_parameters
 from trilith.ingest.stream.offset_ranges import union
+from trilith.ps.stream import EVENT_TIME
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -103,9 +105,9 @@ def seconds_of(text: str) -> float:
         raise typer.BadParameter(f"{error}, or a number of seconds") from None
 
 
-def skips_of(texts: Sequence[str]) -> Skips:
-    """Parse PARTITION:BEGIN-END strings into sorted, merged ranges. Raises SpecError if one is invalid."""
-    found: list[Skips] = []
+def skips_of(texts: Sequence[str], times: Sequence[str] = ()) -> Skips:
+    """Parse the values of --skip and --skip-time into sorted, merged ranges. Raises SpecError."""
+    found: list[Skips] = [{EVENT_TIME: (_time_range(text),)} for text in times]
     for text in texts:
         match = _SKIP.fullmatch(text)
         if match is None:
@@ -117,6 +119,20 @@ def skips_of(texts: Sequence[str]) -> Skips:
             raise SpecError(f"--skip {text!r} is empty; END must be after BEGIN")
         found.append({match["partition"]: ((begin, end),)})
     return union(*found)
+
+
+def _time_range(text: str) -> tuple[int, int]:
+    try:
+        begin, end = (timestamp_us(datetime.fromisoformat(one)) for one in text.split("/"))
+    except ValueError:
+        raise SpecError(
+            f"--skip-time {text!r} is not BEGIN/END; for instance 2026-12-01T09:00/2026-12-01T11:30"
+        ) from None
+    if not 0 <= begin < end or datetime.fromisoformat(text.split("/")[1]).year >= MAXYEAR:
+        raise SpecError(
+            f"--skip-time {text!r} is invalid; END must be after BEGIN, in the years 1970 to 9998"
+        )
+    return begin, end
 
 
 def _is_number(text: str) -> bool:

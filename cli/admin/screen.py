@@ -8,7 +8,8 @@ from rich.box import SIMPLE_HEAD
 from rich.table import Table
 
 from trilith.base.formatting import UNKNOWN, instant, span
-from trilith.ps.stream import title_of
+from trilith.ingest.stream.offset_ranges import as_text
+from trilith.ps.stream import title_of, titles_of
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Mapping
@@ -52,15 +53,15 @@ def positions(found: Mapping[str, int]) -> str:
     """Format the stream offset of each partition on one line, or only the total if there are many partitions."""
     if len(found) > _PARTITIONS_SHOWN:
         return f"{sum(found.values()):,} records of {len(found):,} partitions"
-    return ", ".join(f"{title_of(name)} at {offset:,}" for name, offset in found.items()) or UNKNOWN
+    titles = titles_of(found)
+    # Partition "1" of a log is stored before the log's first partition, but is shown after it.
+    names = sorted(found, key=lambda name: titles[name] != title_of(name))
+    return ", ".join(f"{titles[name]} at {found[name]:,}" for name in names) or UNKNOWN
 
 
-def skips(found: Skips) -> str:
-    return ", ".join(
-        f"{title_of(partition)}:{begin}-{end}"
-        for partition, ranges in found.items()
-        for begin, end in ranges
-    )
+def skips(found: Skips, partitions: Collection[str]) -> str:
+    """Format skipped ranges on one line. `partitions` are the stream's, which determine the display names."""
+    return as_text(found, titles_of([*found, *partitions]))
 
 
 def share_text(share: float) -> str:

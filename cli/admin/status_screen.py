@@ -237,7 +237,8 @@ def _notes(status: JobStatus) -> list[RenderableType]:
     notes += [] if status.guard is None else [_guard_note(status.guard, status.now_us)]
     notes.append(store_note(status.store, status.now_us))
     if status.skips:
-        notes.append(Text(f"skipped after rollbacks: {screen.skips(status.skips)}"))
+        partitions = {name for shard in status.shards for name in shard.positions}
+        notes.append(Text(f"skipped after rollbacks: {screen.skips(status.skips, partitions)}"))
     if status.quarantined:
         total = sum(status.quarantined.values())
         most = sorted(status.quarantined.items(), key=lambda item: -item[1])[:_REASONS_SHOWN]

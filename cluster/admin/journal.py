@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, TypeVar
 
+from trilith.ingest.stream.offset_ranges import as_text
+
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Mapping
 
@@ -16,7 +18,6 @@ if TYPE_CHECKING:
         RollbackReport,
         ServedModel,
     )
-    from trilith.ps.store.manifest import Skips
 
 T = TypeVar("T")
 
@@ -45,11 +46,11 @@ class Journal:
 
 
 def rollback_line(report: RollbackReport) -> str:
-    again = _listed(report.learned_again)
+    again = as_text(report.learned_again, {})
     return (
         f"went back from epoch {report.from_epoch} to {report.to_epoch}, continues as epoch "
         f"{report.epoch}, generation {report.generation}; {report.rows_changed:,} rows changed, "
-        f"{report.rows_removed:,} removed; skips {_listed(report.skips) or 'nothing'}"
+        f"{report.rows_removed:,} removed; skips {as_text(report.skips, {}) or 'nothing'}"
         + (f", no longer skips {again}" if again else "")
     )
 
@@ -83,9 +84,3 @@ def expire_line(freed: Mapping[str, int]) -> str:
 
 def models_line(models: Iterable[ServedModel]) -> str:
     return ", ".join(f"{one.name} {one.share:.4g} ({one.label})" for one in models)
-
-
-def _listed(skips: Skips) -> str:
-    return ", ".join(
-        f"{partition}:{begin}-{end}" for partition, ranges in skips.items() for begin, end in ranges
-    )

@@ -62,8 +62,8 @@ class Heartbeats:
         routing_table = job.leaders.routing_table
         assignment = job.ownership.of(heartbeat.worker, heartbeat.process)
         if assignment is not None and assignment.generation == heartbeat.generation:
-            # The worker already has the state, which may be large.
-            assignment = replace(assignment, state=None)
+            # The worker already has these, and they may be large.
+            assignment = replace(assignment, state=None, retired={})
         return DesiredWorkerState(
             routing_table,
             assignment=assignment,

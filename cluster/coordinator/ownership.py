@@ -160,6 +160,7 @@ class Ownership:
         self._began_s = clock.monotonic_s()
         self._retired_in: list[str] = []
         self._retired: set[str] = set()
+        self._retired_offsets: Positions = {}
         self.returned: set[str] = set()
         self.skips: Skips = {}
         self.active = WorkerLimit(0)
@@ -226,12 +227,18 @@ class Ownership:
         return changed
 
     def revoke(
-        self, skips: Skips, state: WorkerState | None, *, stage: Stage | None = None
+        self,
+        skips: Skips,
+        state: WorkerState | None,
+        *,
+        stage: Stage | None = None,
+        uneven: frozenset[str] = frozenset(),
     ) -> None:
         """Take all partitions from the workers. The next review() reassigns them with a new fencing token.
 
         skips: The offset ranges to skip from now on. state: Replaces the workers' accumulated metrics.
         stage: The stage (history or live) to continue with, or None to keep the current stage.
+        uneven: The partitions in which the shards are now at different offsets.
         Raises SourceError, without changing anything, if the stage's partitions cannot be listed.
         """
         is_other = stage is not None and self._partitions.stage not in (None, stage)
@@ -246,6 +253,9 @@ class Ownership:
                 # Set the stage last, so that workers that finished one stage never seem to have finished the
                 # next.
                 self._partitions.stage, self._partitions.uneven = stage, frozenset()
+            if uneven:
+                self._partitions.uneven = uneven
+                self._known = tuple(sorted(uneven.union(self._known)))
 
     def _saved(self) -> Positions:
         return {} if (newest := self._store.newest) is None else newest.positions
@@ -255,7 +265,8 @@ class Ownership:
         if (files := retired_in(saved)) != self._retired_in:
             positions = with_retired(self._store.checkpoints("reading offsets").location, saved)
             self.record_positions(positions)
-            self._retired = set(map(name_in_source, positions.keys() - saved.keys()))
+            self._retired_offsets = {one: at for one, at in positions.items() if one not in saved}
+            self._retired = set(map(name_in_source, self._retired_offsets))
             self._retired_in, self._polled_s = files, None
 
     def _look(self) -> None:
@@ -274,7 +285,8 @@ class Ownership:
         if state is not None and not continues:
             # The worker then starts its metrics from zero, so they are not sent.
             state = replace(state, metrics=carried_state(state.metrics))
-        return Assignment(generation, own, self.skips, state, continues, total)
+        retired = self._retired_offsets if own else {}
+        return Assignment(generation, own, self.skips, state, continues, total, retired)
 
     def _deal(self, live: dict[int, str], limit: int) -> list[int]:
         before = {

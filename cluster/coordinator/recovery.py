@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
 from trilith.job.plan import TrainedModel
@@ -70,14 +70,22 @@ def fit_plan(plan: Plan, catalog: CheckpointCatalog, wanted: ResumeSpec) -> Fitt
     if wanted.epoch is not None:
         stored = catalog.read_epoch(wanted.epoch)
     fitted = plan.fitted(TrainedModel(stored.description, wanted.reset))
+    notes, shards = list[str](), len(stored.shards)
+    if not stored.aligned and shards != len(fitted.shards) and not fitted.needs_local_shard:
+        # Rows at different stream offsets cannot share a shard.
+        notes.append(
+            f"checkpoint {stored.at.epoch} has {shards} shards at different stream offsets, so the job "
+            f"starts with {shards} shards; then run ps-admin reshard --shards {len(fitted.shards)}"
+        )
+        fitted = replace(fitted, shards=fitted.shard_specs(shards))
     before, now = stored.description.features, fitted.shards[0].features
     listed = plan.shards[0].features
     if now is None or listed is None:
-        return FittedPlan(fitted)
+        return FittedPlan(fitted, tuple(notes))
     if before is None:
-        return FittedPlan(fitted, (_BY_PLACE,), rows=stored.rows)
+        return FittedPlan(fitted, (*notes, _BY_PLACE), rows=stored.rows)
     in_file = [one.name for one in listed]
-    changes = tuple(describe_changes(before, now, in_file, wanted.reset))
+    changes = (*notes, *describe_changes(before, now, in_file, wanted.reset))
     return FittedPlan(fitted, changes, rows=stored.rows)
 
 

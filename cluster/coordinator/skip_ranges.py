@@ -3,29 +3,39 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from functools import cache
 from typing import TYPE_CHECKING
 
 from trilith.base.errors import SpecError
+from trilith.base.formatting import instant
 from trilith.ingest.sources.passes import SourcePass, skips_in_pass
 from trilith.ingest.stream.offset_ranges import difference, union
-from trilith.ps.store.retired import with_retired
-from trilith.ps.stream import title_of
+from trilith.model.event_time import OffsetClock
+from trilith.ps.store.names import retired_in
+from trilith.ps.store.retired import expanded, with_retired
+from trilith.ps.stream import EVENT_TIME, title_of, titles_of
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Sequence
+    from collections.abc import Sequence
 
     from trilith.cluster.coordinator.checkpoint_store import CheckpointStore
     from trilith.job.plan import Plan
     from trilith.ps.store.manifest import Manifest, Skips
+    from trilith.ps.stream import Positions
 
 _NAMES_SHOWN = 10
 
 
 def skips_from(plan: Plan, store: CheckpointStore, target: Manifest, skips: Skips) -> Skips:
-    """Return the offset ranges to skip after a rollback: those stored in `target`, plus `skips`.
+    """Return the ranges to skip after a rollback: those stored in `target`, plus `skips`.
 
     Raises SpecError if `skips` names an unknown partition, or records that the checkpoint has trained on.
     """
+    if EVENT_TIME in skips and isinstance(plan.examples.event_time, OffsetClock):
+        raise SpecError(
+            "cannot skip a range of event times, because the job has no event_time column; give offsets "
+            "with --skip"
+        )
     passes = plan.train.passes
     known = [
         *plan.source.partitions(),
@@ -34,13 +44,15 @@ def skips_from(plan: Plan, store: CheckpointStore, target: Manifest, skips: Skip
     target = replace(target, positions=with_retired(store.location, target.positions))
     # The guard also skips records of files that have been deleted since.
     read = with_retired(store.location, store.present().positions) if skips else {}
-    skips = {
-        name if name in read else _partition(name, known): ranges for name, ranges in skips.items()
-    }
+    skips = union(
+        *(
+            {name if name in read or name == EVENT_TIME else _partition(name, known): ranges}
+            for name, ranges in skips.items()
+        )
+    )
     learned = _learned_of(target, skips, passes)
     if learned:
-        with store.reading() as catalog:
-            before = _newest_before(catalog.survey().manifests.values(), skips, passes)
+        before = _newest_before(store, skips, passes)
         parts = "; ".join(_in_words(target, partition, learned) for partition in learned)
         advice = (
             "no retained checkpoint precedes those records"
@@ -58,7 +70,7 @@ def _partition(name: str, known: Sequence[str]) -> str:
     """Resolve a partition or file name to a partition. Raises SpecError."""
     if name in known:
         return name
-    of_file = [partition for partition in known if title_of(partition) == name]
+    of_file = [one for one, title in titles_of(known).items() if name in (title, title_of(one))]
     if len(of_file) == 1:
         return of_file[0]
     raise SpecError(
@@ -76,13 +88,27 @@ def _learned_of(manifest: Manifest, skips: Skips, passes: int) -> Skips:
     return difference(behind, _in_all(manifest.skips, passes))
 
 
-def _newest_before(manifests: Iterable[Manifest], skips: Skips, passes: int) -> int | None:
+def _newest_before(store: CheckpointStore, skips: Skips, passes: int) -> int | None:
     """Return the number of the newest checkpoint that trained on no record in `skips`, or None."""
-    before = (one.at.epoch for one in manifests if not _learned_of(one, skips, passes))
-    return max(before, default=None)
+    with store.reading() as catalog:
+        manifests = catalog.survey().oldest_first()
+
+    @cache
+    def retired(file: str) -> Positions:
+        return with_retired(store.location, {file: 0})
+
+    for one in reversed(manifests):
+        positions = one.positions
+        for file in retired_in(positions):
+            positions = expanded(positions, retired(file))
+        if not _learned_of(replace(one, positions=positions), skips, passes):
+            return one.at.epoch
+    return None
 
 
 def _position(manifest: Manifest, partition: str) -> int:
+    if partition == EVENT_TIME:
+        return manifest.event_ts_us + 1
     return max(
         manifest.positions.get(partition, 0),
         *(chain.positions.get(partition, 0) for chain in manifest.shards),
@@ -94,6 +120,8 @@ def _in_all(skips: Skips, passes: int) -> Skips:
 
 
 def _in_words(manifest: Manifest, partition: str, learned: Skips) -> str:
+    if partition == EVENT_TIME:
+        return f"it has reached the event time {instant(manifest.event_ts_us)} UTC"
     ranges = ", ".join(f"{begin:,} to {end:,}" for begin, end in learned[partition])
     return (
         f"{ranges} of {title_of(partition)}, where the checkpoint is at "

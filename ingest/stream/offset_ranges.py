@@ -1,11 +1,14 @@
-"""Set operations on half-open ranges of offsets, grouped by partition."""
+"""Combine and format half-open ranges of offsets, grouped by partition."""
 
 from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from trilith.base.formatting import instant
+from trilith.ps.stream import EVENT_TIME
+
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Mapping, Sequence
 
     from trilith.ps.store.manifest import Skips
 
@@ -32,6 +35,17 @@ def difference(skips: Skips, other: Skips) -> Skips:
                 at = taken_to
             left.setdefault(partition, []).append((at, end))
     return union({partition: tuple(ranges) for partition, ranges in left.items()})
+
+
+def as_text(skips: Skips, titles: Mapping[str, str]) -> str:
+    """Format ranges on one line. `titles` has the display names of partitions, if they differ."""
+    return ", ".join(
+        f"event times {instant(max(begin, 1))} to {instant(end)} UTC"
+        if partition == EVENT_TIME
+        else f"{titles.get(partition, partition)}:{begin}-{end}"
+        for partition, ranges in skips.items()
+        for begin, end in ranges
+    )
 
 
 def _joined(ranges: Sequence[tuple[int, int]]) -> tuple[tuple[int, int], ...]:

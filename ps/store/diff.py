@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Literal
 import numpy as np
 
 from trilith.ps.store.checkpoint_reader import CheckpointReader, bucket_windows
+from trilith.ps.store.retired import with_retired
 from trilith.ps.store.rows import no_rows
 
 if TYPE_CHECKING:
@@ -107,7 +108,7 @@ def diff_checkpoints(
             _dense_diff(name, old_dense.get(name), new_dense.get(name))
             for name in sorted({**old_dense, **new_dense})
         ),
-        positions=_moved(before.positions, after.positions),
+        positions=_moved(*(with_retired(location, one.positions) for one in (before, after))),
     )
 
 

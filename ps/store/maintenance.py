@@ -10,7 +10,13 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import TYPE_CHECKING
 
-from trilith.base.errors import CorruptFileError, FencedError, StoreError, StoreUnavailableError
+from trilith.base.errors import (
+    CorruptFileError,
+    FencedError,
+    NoCheckpointError,
+    StoreError,
+    StoreUnavailableError,
+)
 from trilith.base.priority import run_behind_training
 from trilith.ps.store.age import CheckpointAges
 from trilith.ps.store.catalog import CheckpointCatalog
@@ -160,6 +166,9 @@ class Maintenance:
         self._stop = threading.Event()
         self._due = threading.Event()
         self._lock = threading.Lock()
+        self._pinning = threading.Lock()
+        self._pins: list[Cursor] = []
+        self._deleting: tuple[Cursor, ...] = ()
         self._last: Manifest | None = None
         self._checkpoints_since_prune = 0
         self._bytes_since_base = 0
@@ -205,6 +214,31 @@ class Maintenance:
             yield
         finally:
             self._lock.release()
+
+    @contextmanager
+    def pinned(self, at: Cursor) -> Iterator[None]:
+        """Keep a checkpoint within a context, even from a running pruning. Raises NoCheckpointError.
+
+        An earlier pruning may have deleted the checkpoint, so check it within the context.
+        """
+        with self._pinning:
+            if at in self._deleting:
+                raise NoCheckpointError(
+                    f"checkpoint {at.epoch} of store {self._location.url} is being pruned; choose "
+                    "another checkpoint (see ps-admin list)"
+                )
+            self._pins.append(at)
+        try:
+            yield
+        finally:
+            with self._pinning:
+                self._pins.remove(at)
+
+    def _unpinned(self, planned: tuple[Cursor, ...]) -> tuple[Cursor, ...]:
+        """Return the checkpoints that pruning may delete. They can no longer be pinned."""
+        with self._pinning:
+            self._deleting = tuple(at for at in planned if at not in self._pins)
+            return self._deleting
 
     @contextmanager
     def abandoning(self) -> Iterator[None]:
@@ -379,16 +413,21 @@ class Maintenance:
             self._writer.check()
             self._checkpoints_since_prune = 0
         restored = self._restored if self._last is None else None
-        found = prune(
-            catalog,
-            self._policy.keep,
-            now_us=self._clock.now_us(),
-            pinned=() if restored is None else (restored,),
-            chains=self._writer.chains,
-            writing_since=self._writing_since,
-            ages=self._ages,
-            dry_run=dry_run,
-        )
+        try:
+            found = prune(
+                catalog,
+                self._policy.keep,
+                now_us=self._clock.now_us(),
+                pinned=() if restored is None else (restored,),
+                chains=self._writer.chains,
+                writing_since=self._writing_since,
+                ages=self._ages,
+                dry_run=dry_run,
+                unused=self._unpinned,
+            )
+        finally:
+            if not dry_run:
+                self._deleting = ()
         self._warn_about_doubt(found.doubtful)
         if not dry_run:
             self._count()

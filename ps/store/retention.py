@@ -119,6 +119,7 @@ def prune(
     ages: CheckpointAges | None = None,
     dry_run: bool = False,
     on_step: Callable[[str], None] | None = None,
+    unused: Callable[[tuple[Cursor, ...]], tuple[Cursor, ...]] = lambda planned: planned,
 ) -> PrunePlan:
     """Delete the checkpoints and files beyond the limits. Only the lease holder may call this.
 
@@ -131,6 +132,8 @@ def prune(
     A crash leaves only intact checkpoints and unneeded files, which the next run deletes. Returns what was
     deleted, or would be with dry_run. on_step is called after each step, for crash tests. Raises the errors
     of plan(), and StoreUnavailableError.
+
+    unused: Given the checkpoints that the plan drops, returns those that no operation is using.
     """
     step = on_step or _ignore
     location = catalog.location
@@ -149,6 +152,7 @@ def prune(
     if dry_run:
         return planned
     step("prune.1")
+    planned = replace(planned, checkpoints=unused(planned.checkpoints))
     location.delete([manifest_name(at) for at in planned.checkpoints])  # 2
     step("prune.2")
     inventory = catalog.survey()  # 3

@@ -29,6 +29,13 @@ def with_retired(location: Location, positions: Positions) -> Positions:
         )
         if fields.text() != file:
             raise fields.malformed("the file does not match its name")
+        positions = expanded(positions, fields.numbers_by_name("position"))
+    return positions
+
+
+def expanded(positions: Positions, retired: Positions) -> Positions:
+    """Return the offsets with `retired`, which was read from their file, in place of the sums."""
+    for file in retired_in(positions):
         active = {name: at for name, at in positions.items() if not name.startswith(file)}
-        positions = fields.numbers_by_name("position") | active
+        positions = retired | active
     return positions

@@ -42,6 +42,7 @@ from trilith.model.slates import slate_keys
 from trilith.model.values import identifiers
 from trilith.ps.store.catalog import CheckpointCatalog
 from trilith.ps.store.opening import open_location
+from trilith.ps.store.retired import with_retired
 from trilith.tools.init.sample import FormatOptions, sample_of
 from trilith.tools.scoring.records import ExampleReader
 
@@ -92,8 +93,10 @@ def job_plan(data: Any, keys: Keys, folder: Path) -> Plan:
 
 def with_another_pass(plan: Plan, job: LoadedJob, rows: int) -> Plan:
     """Return the plan with more passes if its store has trained on its only partition, which has `rows` records."""
-    stored = plan.store and CheckpointCatalog(open_location(plan.store.url)).survey().newest
-    positions, [name] = stored.positions if stored else {}, plan.source.partitions()
+    location = None if plan.store is None else open_location(plan.store.url)
+    stored = None if location is None else CheckpointCatalog(location).survey().newest
+    positions = with_retired(location, stored.positions) if location and stored else {}
+    [name] = plan.source.partitions()
     passes = job.settings.train.passes + passes_done(positions, name, offsets_of(job, rows))
     return replace(plan, train=replace(plan.train, passes=passes))
 

@@ -1,4 +1,4 @@
-"""Skip ranges, which are the offset ranges [begin, end) per partition that a job must not train on.
+"""Skip ranges, which are the ranges [begin, end) of offsets or event times that a job must not train on.
 
 Dropping these records does not move batch boundaries.
 """
@@ -11,7 +11,9 @@ from typing import TYPE_CHECKING
 import numpy as np
 
 from trilith.ingest.arrow import where
-from trilith.ingest.stream.events import close_stream
+from trilith.ingest.joiner.delayed import SHOWN_AT, column_of
+from trilith.ingest.stream.events import close_stream, replaced
+from trilith.ps.stream import EVENT_TIME
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
@@ -21,7 +23,7 @@ if TYPE_CHECKING:
 
 
 def drop_skipped(stream: Iterable[MicroBatch], skips: Skips) -> Iterator[MicroBatch]:
-    """Yield the batches without the records in the offset ranges `skips`.
+    """Yield the batches without the records in the ranges `skips`.
 
     A batch that loses all its records is still yielded, so that the stream offsets advance past it.
     """
@@ -48,6 +50,13 @@ def _without(records: MicroBatch, skips: Skips) -> MicroBatch:
             dropped[own[max(first - begin, 0) : max(last - begin, 0)]] = True
         if records.origins is None:
             break
+    for first, last in skips.get(EVENT_TIME, ()):
+        # A delayed label has the time of its arrival, but is skipped together with its record.
+        is_delayed = SHOWN_AT in records.columns.schema.names
+        times = (
+            column_of(records.columns, SHOWN_AT) if is_delayed else replaced(records.event_ts_us)
+        )
+        dropped[records.places[(first <= times) & (times < last)] - records.begin] = True
     if not dropped.any():
         return records
     kept = ~dropped[records.places - records.begin]

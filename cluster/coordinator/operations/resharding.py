@@ -45,6 +45,8 @@ def reshard(
     shards: int,
     requested: WaitReporter = NO_REPORTER,
     turn: Callable[[], AbstractContextManager[None]] = nullcontext,
+    *,
+    is_detour: bool = False,
 ) -> ReshardReport:
     """Change the number of shards of a running job.
 
@@ -61,9 +63,11 @@ def reshard(
     Step 7 is the commit point. After a crash or error before it, the old shards remain, restored from step 3
     if their process was reused. Canceling is possible before step 4, and releases the new instances. Raises
     SpecError, JobBusyError, StoreError, ShardUnavailableError, OperationCancelledError.
+
+    is_detour: Whether this is one of two reshardings that cancel out, which paused replicas need not follow.
     """
     job, supervisor = coordinator.job, coordinator.supervisor
-    _checked(coordinator, shards)
+    _checked(coordinator, shards, is_detour=is_detour)
     job.fleet.capacity_for(shards)
     there = _seated(job)
     supervisor.keep()
@@ -71,7 +75,8 @@ def reshard(
         job.fleet.resize(shards, _ROOM_S, requested)  # 1
         await_checkpoint(coordinator, requested)
         with turn():
-            return _reshard(coordinator, shards, requested)
+            checked = _checked(coordinator, shards, is_detour=is_detour)
+            return _reshard(coordinator, *checked, requested)
     except BaseException:
         if job.shards != shards:
             job.fleet.retire(max(there, job.shards))
@@ -81,10 +86,14 @@ def reshard(
         job.lifecycle.woken.set()
 
 
-def _reshard(coordinator: Coordinator, shards: int, requested: WaitReporter) -> ReshardReport:
-    """Reshard the job while the operation lock is held, after validating the request again."""
-    job = coordinator.job
-    store, specs = _checked(coordinator, shards)
+def _reshard(
+    coordinator: Coordinator,
+    store: CheckpointStore,
+    specs: tuple[ShardSpec, ...],
+    requested: WaitReporter,
+) -> ReshardReport:
+    """Reshard the job while the operation lock is held."""
+    job, shards = coordinator.job, len(specs)
     before = job.shards
     with store.compaction_abandoned():
         await_maintenance(job, store, requested)
@@ -166,7 +175,7 @@ def _seated(job: CoordinatorContext) -> int:
 
 
 def _checked(
-    coordinator: Coordinator, shards: int
+    coordinator: Coordinator, shards: int, *, is_detour: bool = False
 ) -> tuple[CheckpointStore, tuple[ShardSpec, ...]]:
     job = coordinator.job
     store = job.store.checkpoints("resharding")
@@ -179,7 +188,7 @@ def _checked(
             "cannot reshard a job that trains example by example without the kalman optimizer; set "
             "train.grain: batch first"
         )
-    if not job.publishing.is_on:
+    if not job.publishing.is_on and not is_detour:
         raise SpecError(
             "cannot reshard while publishing is paused, because replicas need model updates to switch "
             "to the new shards; resume publishing first"

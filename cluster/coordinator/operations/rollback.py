@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import contextmanager, suppress
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
@@ -9,6 +10,9 @@ from trilith.base.errors import (
     CorruptFileError,
     FileMissingError,
     IncompatibleModelError,
+    NoCheckpointError,
+    NotLeadingError,
+    PsError,
     ShardUnavailableError,
     SpecError,
     StoreUnavailableError,
@@ -17,6 +21,7 @@ from trilith.cluster.coordinator.barrier import paused_workers
 from trilith.cluster.coordinator.context import without_worker_state
 from trilith.cluster.coordinator.leaders import while_progressing
 from trilith.cluster.coordinator.operation_tracker import NO_REPORTER
+from trilith.cluster.coordinator.operations.resharding import reshard
 from trilith.cluster.coordinator.operations.snapshot import (
     PAUSE_WORKERS_S,
     await_checkpoint,
@@ -24,7 +29,7 @@ from trilith.cluster.coordinator.operations.snapshot import (
 )
 from trilith.cluster.coordinator.reports import RollbackReport
 from trilith.cluster.coordinator.skip_ranges import skips_from
-from trilith.cluster.coordinator.stream_state import state_in
+from trilith.cluster.coordinator.stream_state import state_in, uneven_partitions
 from trilith.ingest.stream.offset_ranges import difference
 from trilith.ps.block.block import Cursor
 from trilith.ps.server.port import LOAD_S
@@ -35,9 +40,8 @@ from trilith.ps.store.writer import WrittenEpoch
 from trilith.ps.stream import Stage, stage_at
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Iterator
 
-    from trilith.cluster.coordinator.checkpoint_store import CheckpointStore
     from trilith.cluster.coordinator.context import CoordinatorContext
     from trilith.cluster.coordinator.coordinator import Coordinator
     from trilith.cluster.coordinator.operation_tracker import WaitReporter
@@ -52,10 +56,17 @@ _RETRY_S = 0.5
 def prepare_rollback(
     coordinator: Coordinator, epoch: int, skips: Skips, requested: WaitReporter
 ) -> None:
-    """Validate a rollback and wait for the store, without blocking other operations."""
+    """Validate a rollback and wait for the store, without blocking other operations.
+
+    The shards read the whole checkpoint. An error at this point leaves them untouched, whereas a later error
+    makes all of them reload.
+    """
     requested.waits_for("the store")
-    _checked(coordinator.job, epoch, skips)
-    await_checkpoint(coordinator, requested)
+    with _checked(coordinator.job, epoch, skips) as (target, _):
+        # The rollback waits for a leader that is being replaced.
+        with suppress(ShardUnavailableError, NotLeadingError):
+            _compare(coordinator.job, target, requested)
+        await_checkpoint(coordinator, requested)
 
 
 def roll_back(
@@ -77,8 +88,46 @@ def roll_back(
     step 3. Raises JobBusyError, NoCheckpointError, StoreError, ShardUnavailableError, IncompatibleModelError,
     or SpecError if the checkpoint has trained on `skips`.
     """
+    with (
+        _checked(coordinator.job, epoch, skips) as (target, left_out),
+        _layout_for(coordinator, target, requested),
+    ):
+        return _roll_back(coordinator, target, left_out, requested)
+
+
+@contextmanager
+def _layout_for(
+    coordinator: Coordinator, target: Manifest, requested: WaitReporter
+) -> Iterator[None]:
+    """Give the job the checkpoint's number of shards within the context, if the checkpoint needs them.
+
+    Rows at different stream offsets cannot share a shard, so their shards must catch up before they merge.
+    """
+    job, shards = coordinator.job, coordinator.job.shards
+    if target.aligned or len(target.shards) == shards:
+        yield
+        return
+    job.notify(
+        f"checkpoint {target.at.epoch} has {len(target.shards)} shards at different stream offsets, so "
+        f"the job reshards to {len(target.shards)}, rolls back, and returns to {shards}"
+    )
+    reshard(coordinator, len(target.shards), requested, is_detour=True)
+    try:
+        yield
+    finally:
+        try:
+            reshard(coordinator, shards, requested, is_detour=True)
+        except PsError as error:
+            job.notify(
+                f"the job continues with {job.shards} shards: {error}; run ps-admin reshard --shards "
+                f"{shards}"
+            )
+
+
+def _roll_back(
+    coordinator: Coordinator, target: Manifest, left_out: Skips, requested: WaitReporter
+) -> RollbackReport:
     job = coordinator.job
-    _, target, left_out = _checked(job, epoch, skips)
     learned_again = difference(job.ownership.skips, left_out)
     with (
         paused_workers(job, "rollback", PAUSE_WORKERS_S, requested),  # 1
@@ -99,7 +148,7 @@ def roll_back(
     return RollbackReport(
         dry_run=False,
         from_epoch=present.at.epoch,
-        to_epoch=epoch,
+        to_epoch=target.at.epoch,
         epoch=manifest.at.epoch,
         generation=generation,
         positions=manifest.positions,
@@ -136,7 +185,8 @@ def switch_to(
         # Include shards that did not respond, because their command may still arrive.
         _restore_leaders(coordinator)
         raise
-    job.ownership.revoke(left_out, state_in(target), stage=stage)  # 6
+    uneven = uneven_partitions(target)
+    job.ownership.revoke(left_out, state_in(target), stage=stage, uneven=uneven)  # 6
     for shard, led in job.leaders.all().items():  # 7
         job.leaders.put(shard, replace(led, leader=replace(led.leader, generation=generation)))
     return manifest, generation, went
@@ -149,11 +199,10 @@ def plan_rollback(coordinator: Coordinator, epoch: int, skips: Skips) -> Rollbac
     The shard leaders compare their rows with the checkpoint. Raises the same errors as roll_back().
     """
     job = coordinator.job
-    store, target, left_out = _checked(job, epoch, skips)
-    coordinator.checkpoints.commit()
-    present = store.present()
-    sent = without_worker_state(target)
-    went = _on_leaders(job, "compare", lambda port: port.compare(sent), NO_REPORTER)
+    with _checked(job, epoch, skips) as (target, left_out):
+        coordinator.checkpoints.commit()
+        present = job.store.checkpoints("rollback").present()
+        went = _compare(job, target, NO_REPORTER)
     return RollbackReport(
         dry_run=True,
         from_epoch=present.at.epoch,
@@ -169,10 +218,17 @@ def plan_rollback(coordinator: Coordinator, epoch: int, skips: Skips) -> Rollbac
     )
 
 
-def _checked(
-    job: CoordinatorContext, epoch: int, skips: Skips
-) -> tuple[CheckpointStore, Manifest, Skips]:
-    """Validate a rollback. Return the store, the target checkpoint and the offset ranges to skip."""
+def _compare(
+    job: CoordinatorContext, target: Manifest, requested: WaitReporter
+) -> list[RolledBack]:
+    # Only rows are compared, so their stream offsets need not agree.
+    sent = replace(without_worker_state(target), aligned=True)
+    return _on_leaders(job, "compare", lambda port: port.compare(sent), requested)
+
+
+@contextmanager
+def _checked(job: CoordinatorContext, epoch: int, skips: Skips) -> Iterator[tuple[Manifest, Skips]]:
+    """Validate a rollback, and keep its checkpoint from pruning. Yield it with the ranges to skip."""
     store = job.store.checkpoints("rollback")
     target = store.manifest_of(epoch)
     changed = differences(target.description, describe(job.layout.specs))
@@ -183,7 +239,12 @@ def _checked(
             f"checkpoint {epoch} has no readable worker state, so training cannot resume from it; "
             "choose another checkpoint"
         )
-    return store, target, skips_from(job.plan, store, target, skips)
+    with store.maintenance.pinned(target.at):
+        if store.without_damage(store.manifest_of(epoch), set()) is None:
+            raise NoCheckpointError(
+                f"checkpoint {epoch} is missing files; choose another checkpoint (see ps-admin list)"
+            )
+        yield target, skips_from(job.plan, store, target, skips)
 
 
 def _on_leaders(

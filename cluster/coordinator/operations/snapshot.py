@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import ExitStack
 from typing import TYPE_CHECKING
 
 from trilith.base.errors import JobBusyError, NoCheckpointError, SpecError
@@ -48,10 +49,12 @@ def create_snapshot(
     job = coordinator.job
     store = job.store.checkpoints("a snapshot")
     check_name(store, name)  # 1
-    with paused_workers(job, "a snapshot", PAUSE_WORKERS_S, requested):  # 2
-        manifest = commit_present(coordinator, requested, forced=True)  # 3
-    requested.changes()
-    return pin(store, name, manifest.at.epoch, job.clock)  # 4
+    with ExitStack() as pins:
+        with paused_workers(job, "a snapshot", PAUSE_WORKERS_S, requested):  # 2
+            manifest = commit_present(coordinator, requested, forced=True)  # 3
+            pins.enter_context(store.maintenance.pinned(manifest.at))
+        requested.changes()
+        return pin(store, name, manifest.at.epoch, job.clock)  # 4
 
 
 def commit_present(
@@ -110,7 +113,8 @@ def pin(store: CheckpointStore, name: str, epoch: int, clock: Clock) -> Checkpoi
             raise NoCheckpointError(
                 f"store {store.url} has no checkpoint at or after model version {epoch}; check its status"
             )
-        pin_snapshot(catalog, name, at, now_us=clock.now_us())
+        with store.maintenance.pinned(at):
+            pin_snapshot(catalog, name, at, now_us=clock.now_us())
         return _named(catalog, name)
 
 

@@ -9,6 +9,7 @@ import pytest
 
 from tests.cli.admin.commands import run
 from tests.cluster.admin.job import POSITIONS, RecordingJob
+from trilith.cli.admin import screen
 
 if TYPE_CHECKING:
     from trilith.cluster.admin.server import AdminServer
@@ -157,6 +158,24 @@ def test_a_wrong_skip_is_exit_code_2(server: AdminServer, job: RecordingJob, ski
     assert result.exit_code == 2
     assert f"--skip {skip!r}" in result.stderr
     assert job.calls == []
+
+
+def test_event_times_are_skipped_in_utc(server: AdminServer, job: RecordingJob) -> None:
+    times = "1970-01-02/1970-01-02T02:00+01:00"
+    result = run("rollback", 5, "--skip-time", times, "--yes", "-t", server.address)
+    assert "skipped: event times 1970-01-02 00:00:00 to 1970-01-02 01:00:00 UTC" in result.stdout
+    assert job.calls == [("rollback", 5, {"@event_time_us": ((864 * 10**8, 9 * 10**10),)}, False)]
+    for wrong in ("2026-12-01", "9:00/11:00", "2026-12-02/2026-12-01", "2026-12-01/9999-12-31"):
+        result = run("rollback", 5, "--skip-time", wrong, "--yes", "-t", server.address)
+        assert (result.exit_code, f"--skip-time {wrong!r}" in result.stderr) == (2, True)
+
+
+def test_further_partitions_are_shown_under_the_name_of_their_log() -> None:
+    one, two, first = (f"{name}@0123456789ab" for name in ("1", "2", "examples"))
+    positions = {one: 5, two: 6, first: 4}
+    assert screen.positions(positions) == "examples at 4, examples/1 at 5, examples/2 at 6"
+    assert screen.skips({two: ((1, 3),)}, positions) == "examples/2:1-3"
+    assert screen.positions({"clicks/0": 1, "clicks/1": 2}) == "clicks/0 at 1, clicks/1 at 2"
 
 
 def test_a_rollback_needs_a_skip(server: AdminServer) -> None:

@@ -2,9 +2,11 @@
 
 import pytest
 
+from trilith.base.errors import SpecError
 from trilith.cluster.coordinator.operations import retirement
 from trilith.cluster.coordinator.stream_state import state_in
 from trilith.ps.store.block_file import read_block
+from trilith.ps.store.diff import diff_checkpoints
 from trilith.ps.store.names import RETIRED, retired_in
 from trilith.ps.store.retired import with_retired
 from trilith.ps.store.verify import verify
@@ -110,3 +112,27 @@ def test_files_of_offsets_are_pruned_and_verified(trained):
     store.write(file, [b"damaged"])
     found = verify(store)
     assert ([one.name for one in found.problems], found.newest_intact) == ([file], None)
+
+
+def test_workers_read_the_stream_with_the_retired_offsets(trained, monkeypatch):
+    """A table needs them to recognize the rows of files that were compacted."""
+    world, learned = trained(), []
+    retire(world)
+    monkeypatch.setattr(
+        "trilith.job.opening.stream.resume", lambda _, offsets, __: learned.append(offsets)
+    )
+    world.replace_coordinator()
+    world.until(lambda: learned, "a worker opens the stream")
+    assert learned[-1] == dict.fromkeys(FILES, 5)
+
+
+def test_a_checkpoint_has_trained_on_its_retired_records(trained):
+    world = trained()
+    before, retired = world.checker.newest, retire(world)
+    assert diff_checkpoints(world.cluster.store, before, retired).positions == {}
+    with pytest.raises(SpecError) as raised:
+        world.target.rollback(retired.at.epoch, {A: ((4, 5),)}, dry_run=True)
+    earlier = [one for one in world.target.checkpoints() if one.epoch < before.at.epoch]
+    clean = [one.epoch for one in earlier if one.positions.get(A, 0) < 5]
+    advice = f"roll back to checkpoint {clean[-1]}," if clean else "no retained checkpoint"
+    assert advice in str(raised.value)

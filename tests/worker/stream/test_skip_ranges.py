@@ -8,8 +8,11 @@ from typing import TYPE_CHECKING
 from hypothesis import given
 from hypothesis import strategies as st
 
-from tests.worker.streams import ListSource, read, reader_of, timed_source, whole
+from tests.worker.streams import TIMED, ListSource, read, reader_of, timed_source, whole
 from trilith.ingest.stream.offset_ranges import difference, union
+from trilith.model.label_delay import LabelDelay
+from trilith.ps.stream import EVENT_TIME
+from trilith.worker.stream.delayed import DelayedReader
 from trilith.worker.stream.skip_ranges import drop_skipped
 
 if TYPE_CHECKING:
@@ -55,6 +58,16 @@ def test_batches_are_those_without_skips_minus_the_skipped_records(
         assert list(one.invalid_records) == [
             each for each in other.invalid_records if each.place not in out
         ]
+
+
+def test_a_delayed_label_is_skipped_by_the_event_time_of_its_record() -> None:
+    source, delay = timed_source({"p": list(range(100, 110))}), LabelDelay(3)
+    reader = DelayedReader(
+        source, TIMED, delay=delay, folder=None, columns=("value",), batch_size=4
+    )
+    stream = drop_skipped(reader.read(["p"], [{}]), {EVENT_TIME: ((102, 107),)})
+    values = [value for batch in stream for value in batch.columns["value"].to_pylist()]
+    assert sorted(values) == sorted([0, 1, 7, 8, 9] * 2)
 
 
 def test_leaving_early_closes_the_source() -> None:

@@ -171,8 +171,9 @@ def _is_ahead(newest: Manifest, engine: InlineEngine, url: str, saves: Collectio
     if (known := engine.stored.get(os.path.realpath(url))) is not None:
         return known != _records(newest)
     own = engine.tables.positions_of(engine.shards[0])
-    has_more = any(offset > own.get(name, 0) for name, offset in newest.positions.items())
-    is_related = any(own.get(name) for name in newest.positions)
+    stored = with_retired(open_location(url), newest.positions)
+    has_more = any(offset > own.get(name, 0) for name, offset in stored.items())
+    is_related = any(own.get(name) for name in stored)
     return has_more and (is_related or _records(newest) not in saves)
 
 
