@@ -178,6 +178,8 @@ def store_facts(plan: Plan) -> str:
         limits.append(f"{format_duration(store.keep.age_s)} back")
     if store.keep.bytes is not None:
         limits.append(f"within {format_size(store.keep.bytes)}")
+    if store.keep.copies is not None:
+        limits.append(f"within {store.keep.copies:g} times the model's size")
     kept = ", ".join(limits) or "all of them"
     every = format_duration(store.interval_s(plan.serve.sync_interval_s))
     return f"{printable_url(store.url)}, a checkpoint every {every}, kept: {kept}"

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, replace
+from functools import partial
 from itertools import accumulate, pairwise
 from typing import TYPE_CHECKING
 
@@ -23,6 +24,7 @@ from trilith.ps.store.names import (
     version_of,
 )
 from trilith.ps.store.settings import KeepSection
+from trilith.ps.store.size_limit import files_of, within_copies
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Sequence
@@ -89,6 +91,10 @@ def plan(
         ages.forget(order)
     too_old = _too_old(order, limits.age_s, now_us, ages)
     kept, reachable = _kept(inventory, limits, too_old, pinned)
+    if limits.copies is not None:
+        history_of = partial(_history, history_s=limits.history_s)
+        kept = within_copies(inventory, kept, pinned, limits.copies, history_of)
+        reachable = files_of(inventory, kept)
     gone = [at for at in inventory.manifests if at not in kept and at in inventory.manifest_files]
     reachable.add(chains)
     own = max((newest.at.generation, *inventory.fencing_tokens))

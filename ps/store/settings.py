@@ -36,6 +36,15 @@ class KeepSection:
         name="history",
         default=None,
     )
+    copies: float | None = key(
+        "Maximum total size of all checkpoints, as a multiple of the model's size. To meet it, recent "
+        "checkpoints are thinned out like those of `history`. Snapshots and the first 128MiB are exempt. If "
+        "null, there is no limit.",
+        20,
+        ge=6,
+        le=1_000_000,
+        default=None,
+    )
 
     def check(self) -> None:
         """Raise SpecError if a limit is zero or negative."""
@@ -95,7 +104,7 @@ class StoreSection:
     keep: KeepSection = key(
         "Retention policy, which limits the checkpoints that are kept.",
         {"history": "1d", "bytes": "50GiB"},
-        default=KeepSection(history_s=86_400.0),
+        default=KeepSection(history_s=86_400.0, copies=30.0),
     )
     compact_after: CompactSection = key(
         "Thresholds for compacting incremental checkpoint blocks into a new full snapshot.",

@@ -1,0 +1,83 @@
+"""Thin out checkpoints until the store fits into a multiple of the model's size (ADR 0129)."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from trilith.ps.store.inventory import ReachableFiles, newest_first
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Collection, Iterable, Sequence
+
+    from trilith.ps.block.block import Cursor
+    from trilith.ps.store.inventory import Inventory
+    from trilith.ps.store.manifest import Manifest
+
+# A small model's blocks reach 16 MiB before they are compacted, so its store needs this much for a history.
+LEAST_BYTES = 128 << 20
+# Until the next pruning, the store grows by a base snapshot and by the blocks before and during its writing.
+_GROWTH_COPIES = 4
+
+
+def files_of(inventory: Inventory, checkpoints: Iterable[Cursor]) -> ReachableFiles:
+    """Return the files that these checkpoints need."""
+    files = ReachableFiles(inventory)
+    for at in newest_first(checkpoints):
+        files.add(inventory.manifests[at].shards)
+    return files
+
+
+def within_copies(
+    inventory: Inventory,
+    kept: set[Cursor],
+    pinned: Collection[Cursor],
+    copies: float,
+    history_of: Callable[[Sequence[Manifest]], set[Cursor]],
+) -> set[Cursor]:
+    """Return the checkpoints of `kept` that fit: first a history, and then the latest ones.
+
+    pinned: Checkpoints that stay, in addition to the limit. history_of: Thins out checkpoints, newest first.
+    """
+    order = [inventory.manifests[at] for at in newest_first(kept)]
+    # The largest model counts, so that an accident that empties the model does not delete its history.
+    model_bytes = max(sum(inventory.bases.get(key, 0) for key in _bases(one)) for one in order)
+    most_bytes = max((copies - _GROWTH_COPIES) * model_bytes, LEAST_BYTES)
+    most_bytes += files_of(inventory, pinned).bytes
+    if files_of(inventory, kept).bytes <= most_bytes:
+        return kept
+    fixed = {order[0].at, *pinned}
+    history = newest_first(history_of(_cheapest(order)) - fixed)
+    while (files := files_of(inventory, [*fixed, *history])).bytes > most_bytes and history:
+        ages_us = [order[0].created_us - inventory.manifests[at].created_us for at in history]
+        del history[_least_needed(ages_us)]
+    found = {*fixed, *history}
+    for one in order:
+        if files.bytes + files.added(one) > most_bytes:
+            break
+        files.add(one.shards)
+        found.add(one.at)
+    return found
+
+
+def _bases(manifest: Manifest) -> tuple[tuple[int, Cursor], ...]:
+    return tuple((chain.shard, chain.base) for chain in manifest.shards if chain.base is not None)
+
+
+def _cheapest(order: Sequence[Manifest]) -> list[Manifest]:
+    """Omit each checkpoint for which one of a similar age has the same base snapshots and fewer blocks."""
+    first = {_bases(one): one for one in order}
+    now_us = order[0].created_us
+    return [
+        one
+        for one in order
+        if (oldest := first[_bases(one)]) is one
+        or one is order[0]
+        or 4 * (one.created_us - oldest.created_us) > now_us - one.created_us
+    ]
+
+
+def _least_needed(ages_us: Sequence[int]) -> int:
+    """Return the index of the age whose neighbors are closest in ratio. The oldest is chosen last."""
+    newer_us = [0, *ages_us]
+    ratios = [older / max(newer, 1) for newer, older in zip(newer_us, ages_us[1:], strict=False)]
+    return ratios.index(min(ratios)) if ratios else 0

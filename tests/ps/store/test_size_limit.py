@@ -1,0 +1,74 @@
+"""The default store stays within 30 times the model, and still has a day of history."""
+
+from dataclasses import replace
+from itertools import pairwise
+
+import pytest
+
+from tests.ps.store.manifests import chain, make_manifest
+from trilith.ps.block.block import Cursor
+from trilith.ps.store.inventory import Inventory
+from trilith.ps.store.names import cursor_of
+from trilith.ps.store.retention import plan
+from trilith.ps.store.settings import StoreSection
+
+GIB, DAY_S, KEEP = 1 << 30, 86_400, StoreSection("store").keep
+
+
+def prunings(times_s, per_base, model=lambda _: GIB, keep=KEEP, pinned=()):
+    """Write checkpoints whose blocks reach the model's size `per_base` at a time.
+
+    Yield the store's size in GiB before each pruning, and the checkpoints' ages after it.
+    """
+    bases, blocks, kept = {}, {}, {}
+    for number, now_s in enumerate(times_s):
+        epoch, base = number + 1, number // per_base * per_base
+        blocks[0, Cursor(epoch, 1)] = model(epoch) // per_base
+        bases.setdefault((0, Cursor(base, 1)), model(epoch))
+        chains = [chain(0, base, range(base + 1, epoch + 1))]
+        made = make_manifest(epoch, chains, created_us=now_s * 10**6)
+        kept[made.at] = made
+        if number % per_base == 0:
+            size = sum([*bases.values(), *blocks.values()]) / GIB
+            found = Inventory(blocks, bases, kept, kept)
+            planned = plan(found, keep, now_us=made.created_us, pinned=pinned)
+            for at in planned.checkpoints:
+                del kept[at]
+            for name in planned.files:
+                del (bases if name.endswith("base") else blocks)[0, cursor_of(name)]
+            yield size, sorted(now_s - one.created_us // 10**6 for one in kept.values())
+
+
+@pytest.mark.parametrize("per_base", [1, 8])
+def test_a_model_that_changes_fast_keeps_a_day_within_30_copies(per_base):
+    # Two days with a checkpoint every few minutes, and then one every second.
+    slow = range(0, 2 * DAY_S, 2_400 // per_base)
+    sizes, ages = zip(*prunings([*slow, *range(2 * DAY_S, 2 * DAY_S + 400)], per_base), strict=True)
+    assert 26 < max(sizes) <= 30
+    for left in ages[40:]:
+        assert DAY_S <= left[-1] <= 1.3 * DAY_S
+    assert ages[-1][:2] == [0, 1]
+    # The last 2,400 s before the fast phase have one base snapshot.
+    assert all(older <= 3 * newer + 2_400 for newer, older in pairwise(ages[-1]))
+
+
+def test_a_tight_limit_makes_the_history_coarser_but_not_shorter():
+    *_, (size, ages) = prunings(range(0, DAY_S, 600), 1, keep=replace(KEEP, copies=12))
+    assert size <= 12
+    assert ages[-1] == DAY_S - 600
+
+
+def test_a_small_store_is_not_thinned():
+    *_, (_, ages) = prunings(range(60), 1, lambda _: 1 << 20)
+    assert len(ages) == 60
+
+
+def test_a_model_that_was_emptied_keeps_its_history():
+    *_, (_, ages) = prunings(range(20), 1, lambda epoch: GIB if epoch < 10 else 1)
+    assert len(ages) == 20
+
+
+def test_snapshots_do_not_displace_other_checkpoints():
+    *_, (_, ages) = prunings(range(60), 1, pinned=[Cursor(epoch, 1) for epoch in range(1, 21)])
+    assert ages[-20:] == list(range(40, 60))
+    assert len(ages) == 20 + 13
