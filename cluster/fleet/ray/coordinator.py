@@ -22,9 +22,11 @@ from trilith.base.errors import (
 )
 from trilith.base.redaction import printable_url
 from trilith.base.rpc.tracing import start_tracing
+from trilith.cluster.admin.replica_addresses import AddressWriter
 from trilith.cluster.coordinator.coordinator import Coordinator
 from trilith.cluster.coordinator.operations.retirement import Retirement
 from trilith.cluster.coordinator.pace import review_s
+from trilith.cluster.coordinator.status import replica_heartbeats
 from trilith.cluster.errors import ProcessStartError
 from trilith.cluster.fleet.job_ports import JobPorts
 from trilith.cluster.fleet.ray.actor_factory import JobActorFactory
@@ -344,6 +346,7 @@ class CoordinatorActor:
         running.start_admin()  # 4
         running.begin()
         threading.Thread(target=self._look_at_tables, args=(running,), daemon=True).start()
+        threading.Thread(target=self._write_addresses, args=(coordinator,), daemon=True).start()
         self._take_over.start(coordinator.job)  # 5
         self._step = None
 
@@ -374,6 +377,14 @@ class CoordinatorActor:
     def _look_at_tables(self, running: RunningJob) -> None:
         while not self._ended.wait(_POLL_S):
             running.look()
+
+    def _write_addresses(self, coordinator: Coordinator) -> None:
+        with coordinator.job.store.checkpoints("discovery").reading() as catalog:
+            writer = AddressWriter(catalog.location)
+        while not self._ended.is_set() and not coordinator.job.lifecycle.stopped.is_set():
+            replicas = (one.status for one in replica_heartbeats(coordinator.job))
+            writer.update([one.address for one in replicas if one.ready and one.address])
+            self._ended.wait(_POLL_S)
 
     def _notify(self, message: str) -> None:
         """Log a message for the CLI commands that are monitoring the job, dropping consecutive repeats."""

@@ -24,6 +24,7 @@ from tests.e2e.processes import start
 from tests.faults.closed_loop import joined, records, wait_ready
 from tests.faults.cluster.machines import hang, kill, pid_of
 from tests.ports import free_port
+from trilith.cluster.admin.replica_addresses import from_store
 from trilith.cluster.coordinator.stream_state import metrics_of, state_in
 from trilith.cluster.errors import ReplacedError
 from trilith.cluster.fleet.ray.launch import running
@@ -135,6 +136,7 @@ def test_every_impression_is_learned_once(
                 run.follow(has_learned, look, hold=True)
             assert "events is up again" in said
             assert any(line.startswith("events exited: it was killed") for line in said)
+            assert from_store(job.plan(source=False).store.url)() == (serve,)
             assert any(line.startswith("events is hung") for line in said)
             # This command lasts while one run stops and another starts, which is slow on a busy machine.
             replacing = "serve", file, "--cluster", cluster.address, "--replace", "--plain"
