@@ -241,7 +241,7 @@ class ShardUnavailableError(PsError):
         self.where = where
         self.why = why
         super().__init__(
-            f"{where} is not responding ({why}); it is either being replaced or unreachable from here"
+            f"{where} is not responding ({why}); it may be slow, restarting or unreachable from here"
         )
 
 

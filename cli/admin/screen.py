@@ -80,7 +80,7 @@ def trainer_text(trainer: Trainer | None) -> str:
     said = {
         "alive": "",
         "silent": f": no heartbeat{silent}",
-        "replacing": ": its coordinator is being replaced",
+        "replacing": ": its coordinator has died, and may be restarting",
         "ended": ended,
         "vanished": f": has died, no heartbeat{silent}",
         "unknown": ": its store cannot be read",
