@@ -54,6 +54,7 @@ class DesiredReplicaState:
 
     publishing: If False, stop applying model updates, and serve `checkpoint` if given. stop: Shut down.
     rows_at: Replica addresses by model partition. models: The models to serve, or None for no change.
+    other_checkpoints: Like `checkpoint`, for the models of other jobs, by name.
     """
 
     routing_table: RoutingTable
@@ -62,6 +63,7 @@ class DesiredReplicaState:
     rows_at: Mapping[int, Sequence[str]] = field(default_factory=dict)
     models: ServedModels | None = None
     checkpoint: Cursor | None = None
+    other_checkpoints: Mapping[str, Cursor] = field(default_factory=dict)
 
 
 def rows_at(heartbeats: Iterable[ReplicaHeartbeat]) -> dict[int, list[str]]:

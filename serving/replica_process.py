@@ -40,6 +40,7 @@ if TYPE_CHECKING:
     from trilith.serving.config import ServingConfig
     from trilith.serving.heartbeat import DesiredReplicaState, ReplicaCoordination
     from trilith.serving.server.impressions import ImpressionSink
+    from trilith.serving.server.served_models import ServedModels
     from trilith.serving.sharded.part import Part
     from trilith.serving.starting import AnyServer
 
@@ -141,6 +142,7 @@ class ReplicaProcess:
         self.server: AnyServer | None = None
         # None if the server has only one model, as with several serving processes.
         self._models: ModelSet | SoleProcessServer | None = None
+        self._wanted: ServedModels | None = None
         self._is_listening = self._is_withdrawn = False
         self._opening = threading.Lock()
         # The reason why the server failed to start, if it did.
@@ -351,9 +353,11 @@ class ReplicaProcess:
         self._end()
 
     def _obey(self, desired: DesiredReplicaState) -> None:
-        models = self._models
-        if models is not None and desired.models is not None:
-            models.turn_to(desired.models)
+        models, wanted = self._models, desired.models or self._wanted
+        held = None if desired.publishing else desired.other_checkpoints
+        if models is not None and wanted is not None and (desired.models or wanted.held != held):
+            self._wanted = replace(wanted, held=held)
+            models.turn_to(self._wanted)
         # After a restart, do not serve the job's own model while the promoted live model is loading.
         if self.replica.ready or not self.awaits_live:
             self.replication.turn_to(

@@ -21,7 +21,9 @@ from trilith.cli.admin import screen
 from trilith.cli.reporter import loop_lines
 from trilith.cli.terminal.console import console
 from trilith.cluster.admin.errors import AdminTimeoutError, AdminUnreachableError
+from trilith.cluster.coordinator.reports import first_reasons
 from trilith.cluster.loop_figures import SOURCE_HEADINGS, source_rows
+from trilith.cluster.status_page.trainers import is_own_model_live
 from trilith.cluster.worker_skew import WorkerSkew
 
 if TYPE_CHECKING:
@@ -234,7 +236,10 @@ def _models_table(models: Sequence[ServedModel]) -> Table:
 
 def _notes(status: JobStatus) -> list[RenderableType]:
     notes = [_operation_note(one, status.now_us) for one in status.operations]
-    notes += [] if status.guard is None else [_guard_note(status.guard, status.now_us)]
+    if status.guard is not None:
+        notes.append(
+            _guard_note(status.guard, status.now_us, is_own_live=is_own_model_live(status))
+        )
     notes.append(store_note(status.store, status.now_us))
     if status.skips:
         partitions = {name for shard in status.shards for name in shard.positions}
@@ -257,7 +262,7 @@ def _operation_note(operation: Operation, now_us: int) -> Text:
     return note
 
 
-def _guard_note(guard: GuardStatus, now_us: int) -> Text:
+def _guard_note(guard: GuardStatus, now_us: int, *, is_own_live: bool) -> Text:
     note = Text("guard: ")
     if guard.state != "holding":
         what = (
@@ -266,10 +271,9 @@ def _guard_note(guard: GuardStatus, now_us: int) -> Text:
         return note.append(what, "green" if guard.state == "watching" else "")
     since_s = max((now_us - guard.since_us) / 1e6, 0.0)
     note.append(f"publishing is held, for {formatting.span(since_s)}", "bold yellow")
-    if guard.epoch:
+    if guard.epoch and is_own_live:
         note.append(f"; replicas serve the checkpoint of epoch {guard.epoch:,}")
-    for reason in guard.reasons:
-        note.append(f"\n  {reason}", "yellow")
+    note.append("\n  " + first_reasons(guard.reasons, "\n  "), "yellow")
     return note.append("\n  to publish anyway, run ps-admin resume publishing")
 
 

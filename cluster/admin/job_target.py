@@ -57,7 +57,7 @@ _LONG_TURN_S = 600.0
 
 
 class JobTarget:
-    """Runs AdminClient's requests on a job's coordinator. A coordinator restart clears any pause."""
+    """Runs AdminClient's requests on a job's coordinator. A coordinator restart ends a pause of training."""
 
     def __init__(self, coordinator: Coordinator, guard: PublishingGuard | None = None) -> None:
         self._coordinator = coordinator
@@ -67,9 +67,14 @@ class JobTarget:
         self._started_us = self._job.clock.now_us()
         self._operations = coordinator.operations
         self._pausing = threading.Lock()
-        self._paused: tuple[Pausable, ...] = ()
+        self._is_training_paused = False
         # Finds the problems that a status indicates.
         self.diagnose: Callable[[JobStatus], Sequence[Problem]] = lambda _: ()
+
+    @property
+    def _paused(self) -> tuple[Pausable, ...]:
+        training: tuple[Pausable, ...] = ("training",) if self._is_training_paused else ()
+        return (*training, "publishing") if self._job.publishing.is_paused else training
 
     def status(self) -> JobStatus:
         found = job_status(
@@ -173,36 +178,30 @@ class JobTarget:
         )
 
     def pause(self, what: Pausable) -> None:
-        """Pause training or publishing, without blocking. Workers first finish their batches in flight."""
-
-        def pause() -> None:
-            with self._pausing:
-                if what in self._paused:
-                    return
-                self._paused = (*self._paused, what)
-                if what == "training":
-                    self._job.barrier.raise_()
-                else:
-                    self._job.publishing.is_paused = True
-            self._job.fleet.nudge()
-
+        """Pause training after the batches in flight, or pause publishing, which waits briefly for the store."""
+        holds = self._coordinator.holds
+        pause = holds.pause if what == "publishing" else lambda: self._set_training(is_paused=True)
         self._journal.record(f"pause {what}", pause, lambda _: "paused")
 
     def resume(self, what: Pausable) -> None:
         def resume() -> None:
-            if what == "publishing" and self._guard is not None:
+            if what == "training":
+                self._set_training(is_paused=False)
+                return
+            if self._guard is not None:
                 self._guard.release()
-            with self._pausing:
-                if what not in self._paused:
-                    return
-                self._paused = tuple(paused for paused in self._paused if paused != what)
-                if what == "training":
-                    self._job.barrier.lower()
-                else:
-                    self._job.publishing.is_paused = False
-            self._job.fleet.nudge()
+            self._coordinator.holds.resume()
 
         self._journal.record(f"resume {what}", resume, lambda _: "resumed")
+
+    def _set_training(self, *, is_paused: bool) -> None:
+        with self._pausing:
+            if is_paused and not self._is_training_paused:
+                self._job.barrier.raise_()
+            elif self._is_training_paused and not is_paused:
+                self._job.barrier.lower()
+            self._is_training_paused = is_paused
+        self._job.fleet.nudge()
 
     def expire(self, *, dry_run: bool = False) -> Mapping[str, int]:
         if dry_run:

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import threading
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING
 
 from trilith.base.errors import FencedError, PsError, StaleTermError
+from trilith.ps.store.inventory import age_order
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Mapping
 
     from trilith.base.clock import Clock
     from trilith.cluster.coordinator.compatibility import Compatibility
@@ -92,10 +93,24 @@ class Hold:
 
 @dataclass(slots=True)
 class Publishing:
-    """Whether replicas receive new model versions. An operator or the anomaly guard can suspend publishing."""
+    """Whether replicas receive new model versions. An operator or the anomaly guard can suspend publishing.
+
+    since_us: When publishing stopped. pinned: The checkpoint of a pause, or of a hold that ended during it.
+    others: The checkpoints of the served models that other jobs train, by name.
+    """
 
     is_paused: bool = False
     hold: Hold | None = None
+    since_us: int = 0
+    pinned: Cursor | None = None
+    others: Mapping[str, Cursor] = field(default_factory=dict)
+
+    @property
+    def checkpoint(self) -> Cursor | None:
+        """The checkpoint of the job's own model that replicas must serve, or None to keep their weights."""
+        hold = self.hold
+        found = (self.pinned, None if hold is None else hold.checkpoint)
+        return min((at for at in found if at is not None), key=age_order, default=None)
 
     @property
     def is_on(self) -> bool:

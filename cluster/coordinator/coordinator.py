@@ -23,6 +23,7 @@ from trilith.cluster.coordinator.context import (
 from trilith.cluster.coordinator.fanout import Fanout
 from trilith.cluster.coordinator.heartbeats import Heartbeats
 from trilith.cluster.coordinator.history import HistorySwitch
+from trilith.cluster.coordinator.holds import Holds
 from trilith.cluster.coordinator.last_checkpoint import LastCheckpoint
 from trilith.cluster.coordinator.leaders import Leaders
 from trilith.cluster.coordinator.leadership import Leadership
@@ -173,6 +174,7 @@ class Coordinator:
             suspect=lambda shard: self.supervisor.suspect([shard]),
             restore=lambda shard: self.leadership.ensure(shard, may_keep=False),
         )
+        self.holds = Holds(self.job, self.models, self.checkpoints)
         self.operations = Operations(clock, notify)
         self._is_new, self._is_successor = recovery.is_new, successor
         self._heartbeats = Heartbeats(self.job, self.supervisor, self.checkpoints, self.models)
@@ -186,6 +188,7 @@ class Coordinator:
                 for line in () if successor else changes:
                     notify(line)
             partitions.check()
+            self.holds.restore(is_successor=successor)
             if plan.data_notes is not None and not successor:
                 for note in (*plan.warnings, *plan.data_notes(plan.source)):
                     notify(note)
@@ -216,6 +219,7 @@ class Coordinator:
         job = self.job
         if job.fleet.replicas:
             self.models.begin()
+            self.holds.save(wait_s=0.0)
         job.fleet.resize(job.shards, _ROOM_S)
         for shard in range(job.shards):
             self.leadership.ensure(shard, may_keep=not self._is_new)

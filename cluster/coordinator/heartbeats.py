@@ -90,7 +90,8 @@ class Heartbeats:
             stop=self.ending,
             rows_at=rows_at(job.members.replicas(HEARD_WITHIN_S)) if heartbeat.part else {},
             models=self._models.reported(heartbeat.models),
-            checkpoint=None if job.publishing.hold is None else job.publishing.hold.checkpoint,
+            checkpoint=job.publishing.checkpoint,
+            other_checkpoints=job.publishing.others,
         )
 
     def _check_in_charge(self) -> None:

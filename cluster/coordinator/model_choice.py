@@ -6,7 +6,7 @@ import threading
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
-from trilith.base.errors import PsError, SpecError
+from trilith.base.errors import CorruptFileError, ForeignFileError, PsError, SpecError
 from trilith.cluster.coordinator.operation_tracker import NO_REPORTER
 from trilith.cluster.coordinator.trainers import Trainers
 from trilith.ps.store.serving_record import ServingRecord
@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 
     from trilith.cluster.coordinator.context import CoordinatorContext
     from trilith.cluster.coordinator.operation_tracker import WaitReporter
-    from trilith.ps.store.serving_record import ModelSource
+    from trilith.ps.store.serving_record import HeldModels, ModelSource
     from trilith.serving.server.served_models import FollowedModel, ModelsReport
 
 # How often to retry a model that could not be read when the job started.
@@ -53,26 +53,37 @@ class ModelChoice:
         self._changing = threading.Lock()
         self._followed: dict[str, FollowedModel] = {}
         self._wanted: ServedModels | None = None
-        self.record = ServingRecord()
+        # `record` lacks the stored models if this run cannot serve them.
+        self.record = self._stored = ServingRecord()
+        self._is_in_doubt = False
         self.faults: dict[str, str] = {}
         self.trainers = Trainers(job.clock, job.lifecycle.stopped)
 
-    def begin(self) -> None:
-        """Load the list of served models from the store. Unreadable models are retried in the background."""
-        job = self._job
+    def load(self) -> ServingRecord:
+        """Read and return the store's record. Raises StoreUnavailableError."""
         try:
-            self.record = job.store.serving()
-        except PsError as error:
-            job.notify(f"{error}; serving only the job's own model")
-            return
-        if not self.record.version:
+            self._stored = self._job.store.serving()
+        except (CorruptFileError, ForeignFileError) as error:
+            self._job.notify(f"{error}; serving only the job's own model, and ending any pause")
+        return self._stored
+
+    def keep_held(self, held: HeldModels | None) -> None:
+        """Save a pause or hold, or its end. Raises FencedError, StoreUnavailableError."""
+        with self._changing:
+            if held != self._stored.held or self._is_in_doubt:
+                self._write(replace(self._stored, held=held))
+
+    def begin(self) -> None:
+        """Serve the models that load() found. Unreadable models are retried in the background."""
+        job = self._job
+        if not self._stored.version:
             return
         try:
             check_servers(job)
         except SpecError as error:
-            self.record = ServingRecord()
             job.notify(f"serving only the job's own model: {error}")
             return
+        self.record = self._stored
         self._read_again()
         self._report()
         if self.faults:
@@ -118,13 +129,13 @@ class ModelChoice:
         """
         with self._changing:
             version = self.record.version + 1
-            record = replace(update(self.record), version=version)
+            record = replace(update(self.record), version=version, held=self._stored.held)
             if added is not None:
                 *others, newest = record.sources
                 record = replace(record, sources=(*others, replace(newest, added=version)))
             requested.changes()
             requested.waits_for("the store")
-            self._job.store.keep_serving(record)
+            self._write(record)
             requested.goes_on()
             self.record = record
             if added is not None:
@@ -132,6 +143,11 @@ class ModelChoice:
             self._report()
         self._job.fleet.nudge()
         return version
+
+    def _write(self, record: ServingRecord) -> None:
+        self._is_in_doubt = True  # a write that fails may still have replaced the file
+        self._job.store.keep_serving(record)
+        self._stored, self._is_in_doubt = record, False
 
     def _report(self) -> None:
         names = {source.name for source in self.record.sources}

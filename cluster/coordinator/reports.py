@@ -70,8 +70,8 @@ class Problem:
 class GuardStatus:
     """The state of the anomaly guard: learning its baseline, watching the data, or blocking model updates.
 
-    While updates are blocked, replicas serve the checkpoint of model version `epoch`, or keep their current
-    weights if `epoch` is 0. `since_us` is wall-clock time.
+    While updates are blocked, `epoch` is the checkpoint of the job's own model that all replicas report serving.
+    It is 0 until they have reverted that model and the live one. `since_us` is wall-clock time.
     """
 
     state: Literal["learning", "watching", "holding"]
@@ -293,6 +293,12 @@ class ServedModel:
     fault: str | None = None
     score: ModelScore | None = None
     trainer: Trainer | None = None
+
+
+def first_reasons(reasons: Sequence[str], separator: str = "; ") -> str:
+    """Join an alarm's first three reasons, followed by the number of the others."""
+    more = [f"and {len(reasons) - 3} more"] if len(reasons) > 3 else []
+    return separator.join([*reasons[:3], *more])
 
 
 def checkpoint_of(point: CheckpointInfo, name: str | None = None) -> Checkpoint:

@@ -5,10 +5,16 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from trilith.cluster.coordinator.memory import memory_problem
-from trilith.cluster.coordinator.reports import Problem
+from trilith.cluster.coordinator.reports import Problem, first_reasons
 from trilith.cluster.status_page.causes import in_order
 from trilith.cluster.status_page.learning_health import of_learning
-from trilith.cluster.status_page.process_health import listed, of_processes, of_replicas, of_shards
+from trilith.cluster.status_page.process_health import (
+    listed,
+    of_processes,
+    of_replicas,
+    of_shards,
+    served_during_hold,
+)
 from trilith.cluster.status_page.trainers import of_trainers
 
 if TYPE_CHECKING:
@@ -74,15 +80,8 @@ def _of_guard(job: JobSnapshot) -> Iterator[Problem]:
     guard = job.status.guard
     if guard is None or guard.state != "holding":
         return
-    reasons = "; ".join(guard.reasons)
-    yield Problem(
-        "bad",
-        f"The guard is holding back model updates: {reasons}",
-        f"replicas serve model version {guard.epoch:,} until the data is normal again"
-        if guard.epoch
-        else "updates resume when the data is normal again",
-        "guard",
-    )
+    text = f"The guard is holding back model updates: {first_reasons(guard.reasons)}"
+    yield Problem("bad", text, served_during_hold(job.status, job.replicas), "guard")
 
 
 def _of_store(job: JobSnapshot) -> Iterator[Problem]:

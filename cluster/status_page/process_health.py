@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from trilith.cluster.coordinator.reports import CATCHING_UP, Problem
+from trilith.cluster.coordinator.reports import CATCHING_UP, Problem, first_reasons
 from trilith.cluster.status_page.trainers import is_own_model_live
 
 if TYPE_CHECKING:
@@ -142,6 +142,26 @@ def of_replicas(job: JobSnapshot) -> Iterator[Problem]:
             "a replica is short of CPU, or receives no updates",
             "weights",
         )
+
+
+def served_during_hold(status: JobStatus, replicas: Sequence[ReplicaHeartbeat]) -> str:
+    """Describe the versions of the live model that the replicas report during the guard's hold."""
+    epoch = 0 if status.guard is None else status.guard.epoch
+    if epoch and is_own_model_live(status):
+        return f"replicas serve model version {epoch:,} until the data is normal again"
+    served = {
+        f"{model.name} at version {version:,}"
+        for one in replicas
+        for model in one.models.models
+        if one.status.ready and model.name == (one.models.live or status.job)
+        for version in (model.epochs if model.checkpoint is None else [model.checkpoint.epoch])
+    }
+    if not served:
+        return "updates resume when the data is normal again"
+    text = f"replicas serve {first_reasons(sorted(served), ', ')}"
+    if epoch:
+        return f"{text} until the data is normal again"
+    return f"{text}; they have not all reverted, so they may serve updates from bad data"
 
 
 def _stale_s(status: JobStatus, ready: Sequence[ReplicaHeartbeat]) -> float | None:

@@ -17,7 +17,7 @@ from trilith.job.opening.checkpoint_model import read_model
 from trilith.model.features.pair_counts import PairCount
 from trilith.ps.features import feature_differences
 from trilith.ps.store.catalog import CheckpointCatalog
-from trilith.ps.store.names import LAST_GOOD
+from trilith.ps.store.names import HELD_BY, LAST_GOOD
 from trilith.ps.store.opening import open_location
 
 if TYPE_CHECKING:
@@ -93,7 +93,7 @@ class StoredBases:
         found = [
             one
             for one in CheckpointCatalog(open_location(self.url)).snapshots()
-            if one.name != LAST_GOOD
+            if one.name != LAST_GOOD and not one.name.startswith(HELD_BY)
         ]
         if not found:
             raise NoCheckpointError(

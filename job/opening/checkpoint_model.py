@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, replace
+from functools import partial
 from typing import TYPE_CHECKING
 
 from trilith.base.errors import (
@@ -107,7 +108,7 @@ def load_checkpoint(
     source = manifest
     while True:
         try:
-            replica.reshard(_bases(location, source, specs, buckets))
+            replica.reshard(replica.verified(partial(_bases, location, source, specs, buckets)))
         except (CorruptFileError, FileMissingError) as error:
             damaged.add(error.name)
             other = CheckpointCatalog(location).chain_without(manifest, damaged)

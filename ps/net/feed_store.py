@@ -6,7 +6,7 @@ import threading
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
-from trilith.base.errors import BlockError, CorruptFileError, FileMissingError
+from trilith.base.errors import CorruptFileError, FileMissingError, NoCheckpointError
 from trilith.ps.block.block import Cursor
 from trilith.ps.block.log import payload_bytes
 from trilith.ps.store.block_file import read_block
@@ -109,16 +109,11 @@ class StoredBlocks:
 
         return pieces()
 
-    def bases_at(self, at: Cursor, shards: int) -> list[Iterator[Block]]:
-        """Return the pieces of each shard in one checkpoint.
-
-        Raises StoreError, or BlockError if the checkpoint has a different number of shards.
-        """
+    def bases_at(self, at: Cursor) -> list[Iterator[Block]]:
+        """Return the pieces of each shard in one checkpoint, whatever its shard count. Raises StoreError."""
         manifest = CheckpointCatalog(self._location).read(at)
-        if len(manifest.shards) != shards:
-            raise BlockError(
-                f"checkpoint {at.epoch} has {len(manifest.shards)} shard(s), but {shards} were expected"
-            )
+        if not manifest.holds_all_shards:
+            raise NoCheckpointError(f"checkpoint {at.epoch} holds no model; resume publishing")
         return [self._read(manifest, chain) for chain in manifest.shards]
 
     def _read(self, manifest: Manifest, chain: ShardChain) -> Iterator[Block]:

@@ -9,7 +9,7 @@ commits/e000000000042-g000002.commit           a checkpoint's manifest, written 
 snapshots/NAME.snapshot                        a checkpoint that retention never deletes
 retired/g000000000007.offsets                  the stream offsets of deleted input files
 model.definition                               the job keys that concern the model
-serving.models                                 the models to serve, if the job has several
+serving.models                                 the models to serve, and any pause or hold of their updates
 guard.state                                    the guard's baseline of normal behavior
 waiting/…                                      what a replay served, until the labels arrive
 store.lock                                     held by the live writer (local stores only)
@@ -37,6 +37,8 @@ GUARD = "guard.state"
 WAITING = "waiting"
 # The snapshot that replicas serve while the guard has paused publishing. It exists only then.
 LAST_GOOD = "last-good"
+# The prefix of the other snapshots that keep the checkpoints which replicas serve during a pause or hold.
+HELD_BY = "held-by-"
 
 _CURSOR = re.compile(r"e(\d{12})-g(\d{6,})\.(block|merged|base|commit)")
 _LEASE = re.compile(r"g(\d{6,})\.claim")
@@ -91,6 +93,11 @@ def snapshot_file(name: str) -> str:
             "underscores, starting with a letter or digit"
         )
     return f"{SNAPSHOTS}/{name}.snapshot"
+
+
+def held_snapshot(job: str, at: Cursor) -> str:
+    """Return the name of the snapshot by which a job keeps a checkpoint for its replicas, in any store."""
+    return f"{HELD_BY}{job[:64].replace('.tmp-', '-tmp-')}_{at.epoch}"
 
 
 def fencing_token_of(name: str) -> int | None:

@@ -1,6 +1,7 @@
-"""The stored record of which models a job serves, and each model's share of the traffic.
+"""The stored record of what a job may serve: its models, their traffic shares, and any pause or hold.
 
-It exists only if the job has ever served another job's model. The store's writer replaces it atomically.
+It exists once the job has served another job's model or stopped publishing. The store's writer replaces it
+atomically.
 """
 
 from __future__ import annotations
@@ -16,6 +17,7 @@ from trilith.ps.store.names import SERVING
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
+    from trilith.ps.block.block import Cursor
     from trilith.ps.store.location import Location
 
 # Traffic shares are stored as integer millionths.
@@ -39,10 +41,26 @@ class ModelSource:
 
 
 @dataclass(frozen=True, slots=True)
+class HeldModels:
+    """Why publishing has stopped, and the checkpoints that replicas serve until it resumes.
+
+    since_us: The wall time at which it stopped. reasons: The guard's alarms, or () if only an operator paused.
+    checkpoint: That of the job's own model, if there is one. others: Those of the other models, by name.
+    """
+
+    since_us: int
+    is_paused: bool
+    reasons: tuple[str, ...]
+    checkpoint: Cursor | None
+    others: Mapping[str, Cursor]
+
+
+@dataclass(frozen=True, slots=True)
 class ServingRecord:
     """The models that a job serves, and how it splits traffic among them.
 
-    version: Increases with every change, from 0. live: The model that gets all traffic not given in `shares`.
+    version: Increases from 0 with every change, except of `held`, which is None while the job publishes.
+    live: The model that gets all traffic not given in `shares`.
     shares: The challenger models' traffic shares, by name. sources: All models except the job's own.
     """
 
@@ -50,6 +68,7 @@ class ServingRecord:
     live: str = ""
     shares: Mapping[str, float] = field(default_factory=dict)
     sources: tuple[ModelSource, ...] = ()
+    held: HeldModels | None = None
 
 
 def read_serving_record(location: Location) -> ServingRecord:
@@ -63,7 +82,9 @@ def read_serving_record(location: Location) -> ServingRecord:
 def check_serving_record(location: Location) -> ServingRecord:
     """Read and verify the record of which models the job serves. Raises StoreError if that fails."""
     payload = open_record(FileKind.SERVING, location.read(SERVING), SERVING)
-    fields = Fields(SERVING, payload, "serving record", 4)
+    fields = Fields(SERVING, payload, "serving record")
+    if fields.length not in (4, 5):
+        raise fields.malformed("is not a list of 4 or 5")
     return ServingRecord(
         version=fields.integer(),
         live=fields.text(),
@@ -82,6 +103,17 @@ def check_serving_record(location: Location) -> ServingRecord:
             )
             for entry in fields.entries("model", 6)
         ),
+        held=None if fields.length == 4 else _held(fields.inner("hold", 5)),
+    )
+
+
+def _held(fields: Fields) -> HeldModels:
+    return HeldModels(
+        since_us=fields.time_us(),
+        is_paused=fields.flag(),
+        reasons=tuple(entry.text() for entry in fields.entries("reason", 1)),
+        checkpoint=fields.optional_cursor(),
+        others={entry.text(): entry.cursor() for entry in fields.entries("checkpoint", 3)},
     )
 
 
@@ -92,4 +124,8 @@ def write_serving_record(location: Location, record: ServingRecord) -> None:
         [one.name, one.text, one.file, one.folder, one.store, one.added] for one in record.sources
     ]
     fields: list[object] = [record.version, record.live, shares, sources]
+    if (held := record.held) is not None:  # earlier releases can read only a record without it
+        reasons = [[reason] for reason in held.reasons]
+        others = [[name, *at] for name, at in held.others.items()]
+        fields.append([held.since_us, held.is_paused, reasons, held.checkpoint, others])
     location.write(SERVING, [seal_record(FileKind.SERVING, fields)])

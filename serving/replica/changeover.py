@@ -1,4 +1,4 @@
-"""Switch a replica to a new shard count by loading the new shards while the old ones keep serving."""
+"""Switch a replica to a new shard count or a checkpoint, while the old shards keep serving."""
 
 from __future__ import annotations
 
@@ -8,6 +8,7 @@ import traceback
 from typing import TYPE_CHECKING
 
 from trilith.base.errors import PsError
+from trilith.serving.replica.follower import RetryDelays
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
@@ -17,21 +18,21 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger(__name__)
 
-# The retry interval. The leaders of a new shard set start one after another.
-_RETRY_S = 0.2
+# The leaders of a new shard set start one after another. A failing store is retried less often.
+_FROM_LEADERS, _FROM_STORE = RetryDelays(0.2, 0.2), RetryDelays(0.2, 5.0)
 
 
 class Changeover:
     """A background thread that loads a new set of shards, retrying until it succeeds.
 
-    feed: The source of the new shards' data. load: Yields the set after each shard that it loads from `feed`.
+    feed: The leaders that `load` reads, or None for a checkpoint. load: Yields the set after each shard.
     take_over: Starts serving the loaded shards. If either function raises, loading starts again.
     """
 
     def __init__(
         self,
-        feed: LeaderFeed,
-        load: Callable[[LeaderFeed], Iterable[ShardSet]],
+        feed: LeaderFeed | None,
+        load: Callable[[], Iterable[ShardSet]],
         take_over: Callable[[Changeover, ShardSet], None],
     ) -> None:
         self.feed = feed
@@ -52,19 +53,22 @@ class Changeover:
     def cancel(self) -> None:
         """Cancel loading without waiting. Shards that are already served stay until another changeover."""
         self._cancelled.set()
-        self.feed.close(timeout_s=0.0)
+        if self.feed is not None:
+            self.feed.close(timeout_s=0.0)
 
     def _run(self) -> None:
+        delays, failures = _FROM_STORE if self.feed is None else _FROM_LEADERS, 0
         while not self._cancelled.is_set():
             try:
-                for shards in self._load(self.feed):
+                for shards in self._load():
                     self._take_over(self, shards)
                     if self._cancelled.is_set():
                         break
             except Exception as error:  # noqa: BLE001  # keep serving the current set
                 self._record(error)
                 traceback.clear_frames(error.__traceback__)  # frees a half-loaded shard
-                self._cancelled.wait(_RETRY_S)
+                failures += 1
+                self._cancelled.wait(delays.after(failures))
             else:
                 return
 
@@ -72,8 +76,9 @@ class Changeover:
         if self._cancelled.is_set():
             return
         is_first, self._fault = self._fault is None, f"{type(error).__name__}: {error}"
-        shards = self.feed.routing_table.shards
+        feed = self.feed
+        what = "the held checkpoint" if feed is None else f"{feed.routing_table.shards} shard(s)"
         if not isinstance(error, PsError):
-            logger.error("cannot switch to %d shard(s) yet; will retry", shards, exc_info=error)
+            logger.error("cannot switch to %s yet; will retry", what, exc_info=error)
         elif is_first:
-            logger.warning("cannot switch to %d shard(s) yet; will retry: %s", shards, error)
+            logger.warning("cannot switch to %s yet; will retry: %s", what, error)

@@ -247,7 +247,7 @@ def replica_status(
         rows=stats.rows,
         staleness_p50_s=stats.staleness.p50_s,
         staleness_p99_s=stats.staleness.p99_s,
-        last_error=fault,
+        last_error=replica.describe_fault(fault),
         age_s=stats.staleness_s,
         newest_event_ts_us=stats.version.newest_event_ts_us if stats.ready else None,
     )

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import threading
+from collections import deque
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
@@ -24,7 +25,7 @@ if TYPE_CHECKING:
 
     from trilith.base.arrays import F32, U64
     from trilith.base.clock import Clock
-    from trilith.ps.block.block import Block
+    from trilith.ps.block.block import Block, Cursor
     from trilith.serving.replica.row_store import StoreFactory
     from trilith.serving.replica.shard_set import Owner
 
@@ -118,8 +119,9 @@ class Replica:
         # Until it has caught up, a complete replica may be as old as the last checkpoint.
         self._awaits_news = awaits_catch_up
         self._whole_s: float | None = None
-        # Whether the coordinator is holding back model updates.
+        # Whether the coordinator is holding back model updates, and the checkpoint that was loaded for that.
         self.is_held = False
+        self.held_at: Cursor | None = None
         self._published = _Published(
             ShardSet((None,) * shards, dict(tables), owner), {}, ModelVersion(model), ready=False
         )
@@ -251,6 +253,22 @@ class Replica:
         """Load and serve a new set of shards. See load() and switch()."""
         for shards in self.load(bases, self.stores):
             self.switch(shards)
+
+    def verified(self, bases: Callable[[], Sequence[Iterable[Block]]]) -> Sequence[Iterable[Block]]:
+        """Return bases() for load(), after reading them once if the replica is serving. Raises their errors.
+
+        A switch frees each old shard early, so a shard that cannot be read would leave a mix of two versions.
+        The first shard needs no check, because nothing changes until it has loaded.
+        """
+        for pieces in bases()[1:] if self.ready else ():
+            deque(pieces, maxlen=0)
+        return bases()
+
+    def describe_fault(self, fault: str | None) -> str | None:
+        """Return a replication error, with a warning if it has interrupted a switch between two versions."""
+        if fault is None or not self._published.shards.interim:
+            return fault
+        return f"serving a mix of two model versions until the remaining shards load: {fault}"
 
     def load(
         self, bases: Sequence[Iterable[Block]], stores: Mapping[str, StoreFactory]

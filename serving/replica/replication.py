@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 import threading
+from functools import partial
 from typing import TYPE_CHECKING
 
 from trilith.ps.net.feed import LeaderFeed
@@ -63,7 +64,7 @@ class LeaderReplication:
         # The checkpoint to serve while updates are held, whether or not it has loaded yet.
         self._held_at: Cursor | None = None
         self._changing = threading.RLock()
-        self._publishing = True
+        self._publishing = self._was_publishing = True
         self._stopped = False
         self._routing_table: RoutingTable | None = None
         self._feed: LeaderFeed | None = None
@@ -95,11 +96,18 @@ class LeaderReplication:
             if self._stopped or not routing_table.shards:
                 return
             # Set this before following new leaders, which would otherwise deliver the held updates.
+            self._was_publishing = self._publishing
             self._publishing, self._replica.is_held = publishing, not publishing
-            if self._routing_table is None or routing_table.version > self._routing_table.version:
-                self._routing_table = routing_table
+            known = self._routing_table
+            if known is not None and routing_table.version <= known.version:
+                routing_table = known
+            self._routing_table = routing_table
+            checkpoint = None if publishing or self._checkpoints is None else checkpoint
+            is_new = checkpoint != self._held_at
+            if is_new:
+                self._hold_at(checkpoint)
+            if checkpoint is None and (is_new or routing_table is not known):
                 self._turn(routing_table)
-            self._hold_at(None if publishing else checkpoint)
             for feed in (self._feed, None if self._change is None else self._change.feed):
                 if feed is not None and publishing:
                     feed.resume()
@@ -120,39 +128,30 @@ class LeaderReplication:
             follower.stop()
 
     def _hold_at(self, checkpoint: Cursor | None) -> None:
-        """Load and serve a checkpoint while model updates are paused. None means that updates have resumed."""
-        if checkpoint == self._held_at or self._checkpoints is None or self._routing_table is None:
-            return
-        before, self._held_at = self._held_at, checkpoint
-        if before is not None and self._change is not None:
-            self._change.cancel()  # the earlier checkpoint has not finished loading
-            self._change = None
-            if checkpoint is None:
-                self._turn(self._routing_table)
-        if checkpoint is None or self._change is not None:
-            return
-        stored, shards = self._checkpoints, self._routing_table.shards
+        """Load and serve a checkpoint with its own shard count, whatever the leaders have. None ends that."""
+        self._held_at, self._replica.held_at = checkpoint, None
+        self._cancel_change()
+        if checkpoint is not None and self._checkpoints is not None:
+            bases = partial(self._checkpoints.bases_at, checkpoint)
+            self._change = Changeover(
+                None, lambda: self._load(self._replica.verified(bases)), self._take_over
+            )
+            self._change.start()
 
-        def load(_: LeaderFeed) -> Iterator[ShardSet]:
-            return self._load(stored.bases_at(checkpoint, shards))
-
-        self._change = Changeover(self._new_feed(self._routing_table), load, self._take_over)
-        self._change.start()
-
-    def _turn(self, routing_table: RoutingTable) -> None:
-        if (
-            self._change is not None
-            and self._change.feed.routing_table.shards == routing_table.shards
-        ):
-            self._change.feed.turn_to(routing_table)
-            return
+    def _cancel_change(self) -> None:
         if self._change is not None:
             self._change.cancel()
             self._change = None
+
+    def _turn(self, routing_table: RoutingTable) -> None:
+        feed = None if self._change is None else self._change.feed
+        if feed is not None and feed.routing_table.shards == routing_table.shards:
+            feed.turn_to(routing_table)
+            return
+        self._cancel_change()
         if not self._replica.follows(routing_table.shards):
-            self._change = Changeover(
-                self._new_feed(routing_table), self._load_from, self._take_over
-            )
+            feed = self._new_feed(routing_table)
+            self._change = Changeover(feed, partial(self._load_from, feed), self._take_over)
             self._change.start()
         elif self._feed is None:
             self._feed = self._new_feed(routing_table)
@@ -166,8 +165,10 @@ class LeaderReplication:
             self._connect,
             store=self._store,
             selection=self._selection,
-            paused=not self._publishing,
+            paused=not (self._publishing and self._was_publishing),
         )
+        if self._publishing:
+            feed.resume()  # after a pause, this merges the missed updates
         feed.on_leader_moved(self._look_up)
         return feed
 
@@ -187,11 +188,11 @@ class LeaderReplication:
         return self._replica.load(bases, stores_of(self._specs(len(bases)), shared=is_shared))
 
     def _take_over(self, change: Changeover, shards: ShardSet) -> None:
-        """Switch the replica to a new set of shards after resharding.
+        """Switch the replica to a new set of shards, after resharding or from a held checkpoint.
 
         1. Stop replicating the old shard leaders, so that none of their updates reaches the new shards.
         2. Switch to the new shards that have loaded.
-        3. Once all have loaded, replicate their leaders, starting from the loaded snapshots.
+        3. Once all have loaded, replicate their leaders, starting from the loaded snapshots, unless held.
         """
         with self._changing:
             if self._stopped or self._change is not change:
@@ -199,15 +200,17 @@ class LeaderReplication:
             feed, follower = self._feed, self._follower
             if feed is not None:
                 feed.close()  # 1
+            self._feed = None
             if follower is not None and not follower.stop():
                 raise TimeoutError(
                     "cannot switch to the new shards yet: the replica is still applying an update from "
                     "the old shards"
                 )
             self._replica.switch(shards)  # 2
+            self._follower = None
             if not all(shards.shards):
-                self._feed = self._follower = None
                 return
-            self._feed, self._change = change.feed, None
-            self._follower = self._follow(change.feed)  # 3
+            self._feed, self._change, self._replica.held_at = change.feed, None, self._held_at
+            if change.feed is not None:
+                self._follower = self._follow(change.feed)  # 3
         logger.info("now serving from %d shard(s)", self._replica.shards)

@@ -132,7 +132,12 @@ class ShardSet:
         """Return this set with the rows of the first, loaded shards of `new`, and drop the tables they replace."""
         loaded = _by_end_bucket(new)
         kept = {end: one for end, one in _by_end_bucket(self).items() if end > max(loaded)}
-        emptied = tuple(replace(one, tables=TableReaders({})) for one in self.present())
+        # If the layout stays, each shard reports the version of its rows, so that a mix of versions shows.
+        same = new.shards if len(new) == len(self) else (None,) * len(self)
+        emptied = tuple(
+            replace(one, tables=TableReaders({}), version=(other or one).version)
+            for one, other in zip(self.present(), same, strict=True)
+        )
         return replace(self, shards=emptied, interim=loaded | kept)
 
     def read(self, table: str, fids: U64) -> tuple[F32, int]:

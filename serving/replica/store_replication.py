@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 import threading
+from functools import partial
 from typing import TYPE_CHECKING
 
 from trilith.base.errors import ForeignBlockError, NoCheckpointError, PsError
@@ -37,6 +38,8 @@ class StoreReplication:
         self._follower = Follower(replica, _StoreFeed(replica, stored))
         self._stopped = threading.Event()
         self._fault: str | None = None
+        # Whether publishing is on, and otherwise the checkpoint to serve. Another thread replaces the pair.
+        self._wanted: tuple[bool, Cursor | None] = True, None
         self._thread = threading.Thread(target=self._run, name="store-follower", daemon=True)
 
     @property
@@ -55,11 +58,24 @@ class StoreReplication:
         if self._thread.is_alive() and self._thread is not threading.current_thread():
             self._thread.join(timeout_s)
 
+    def turn_to(self, *, publishing: bool, checkpoint: Cursor | None) -> None:
+        """Resume updates, or stop them and serve `checkpoint` if one is given. Does not block."""
+        self._wanted = publishing, checkpoint
+
     def catch_up(self) -> None:
-        """Apply everything that the store currently has. Raises PsError.
+        """Apply everything that the store currently has, unless publishing has stopped. Raises PsError.
 
         If the shard count has changed, the new set replaces the old one shard by shard.
         """
+        replica, (publishing, checkpoint) = self._replica, self._wanted
+        replica.is_held = not publishing
+        if not publishing:
+            if checkpoint is not None and checkpoint != replica.held_at:
+                replica.held_at = None
+                replica.reshard(replica.verified(partial(self._stored.bases_at, checkpoint)))
+                replica.held_at = checkpoint
+            return
+        replica.held_at = None
         shards = self._stored.shards()
         if shards is None:
             raise NoCheckpointError(
@@ -68,7 +84,7 @@ class StoreReplication:
             )
         if not self._replica.follows(shards):
             feed = _StoreFeed(self._replica, self._stored, shards)
-            self._replica.reshard([feed.base(shard) for shard in range(shards)])
+            replica.reshard(replica.verified(lambda: list(map(feed.base, range(shards)))))
         self._follower.catch_up()
 
     def _run(self) -> None:

@@ -75,7 +75,7 @@ class ModelSet:
     def turn_to(self, wanted: ServedModels) -> None:
         """Set the desired models without blocking. Each loads in the background and serves once ready."""
         with self._changing:
-            if wanted.version == self._wanted.version:
+            if (wanted.version, wanted.held) == (self._wanted.version, self._wanted.held):
                 return
             if self._awaited_until_s is None:
                 self._awaited_until_s = self._clock.monotonic_s() + _LIVE_FIRST_S
@@ -86,6 +86,8 @@ class ModelSet:
                 for name, one in list(self._followed.items())
                 if added.get(name) != one.wanted.added
             ]
+            for one in self._followed.values():
+                self._hold(one)
             new = [model for model in wanted.followed if model.name not in self._followed]
             self._followed.update((model.name, self._follow(model)) for model in new)
             self._switch()
@@ -102,6 +104,7 @@ class ModelSet:
         statuses = [status_of(self._own, answers.get(self._own.name, 0))]
         for one in followed:
             fault = one.fault or (None if one.replication is None else one.replication.fault)
+            fault = one.predictor.replica.describe_fault(fault)
             status = status_of(one.predictor, answers.get(one.predictor.name, 0))
             # A model is ready only after its warm-up prediction.
             statuses.append(replace(status, ready=bool(one.answers), fault=fault))
@@ -129,8 +132,15 @@ class ModelSet:
         stored = StoredBlocks(location, model=model.specs[0].model, clock=self._clock)
         followed.replication = StoreReplication(replica, stored)
         replica.when_ready(partial(self._prepare, followed))
+        self._hold(followed)
         followed.replication.start()
         return followed
+
+    def _hold(self, one: _Followed) -> None:
+        held = self._wanted.held
+        if one.replication is not None:
+            checkpoint = None if held is None else held.get(one.wanted.name)
+            one.replication.turn_to(publishing=held is None, checkpoint=checkpoint)
 
     def _prepare(self, one: _Followed) -> None:
         """Warm up a fully loaded model and start serving it. Runs in the model's replication thread."""
@@ -171,4 +181,6 @@ def status_of(predictor: Predictor, answers: int) -> ModelStatus:
         newest_event_ts_us=stats.version.newest_event_ts_us if stats.ready else 0,
         rows=stats.rows,
         answers=answers,
+        checkpoint=predictor.replica.held_at,
+        epochs=tuple(shard.epoch for shard in stats.version.shards),
     )

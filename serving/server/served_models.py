@@ -10,6 +10,7 @@ if TYPE_CHECKING:
 
     from trilith.model.features import FeatureSpec
     from trilith.model.model import Model
+    from trilith.ps.block.block import Cursor
     from trilith.ps.shard_spec import ShardSpec
 
 
@@ -31,12 +32,17 @@ class FollowedModel:
 
 @dataclass(frozen=True, slots=True)
 class ServedModels:
-    """The models that a server should serve: the main model, other jobs' models, and their traffic shares."""
+    """The models that a server should serve: the main model, other jobs' models, and their traffic shares.
+
+    held: None while publishing is on. Otherwise, the checkpoints that other jobs' models must serve, by name.
+        A model without one keeps its weights. This changes independently of `version`.
+    """
 
     version: int
     live: str
     shares: Mapping[str, float] = field(default_factory=dict)
     followed: tuple[FollowedModel, ...] = ()
+    held: Mapping[str, Cursor] | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -44,6 +50,7 @@ class ModelStatus:
     """The status of one model on a server. `fault` is the model's current error, or None.
 
     `answers` counts the model's predictions, but only while the server has several models.
+    `checkpoint` is the one that it has loaded for a pause or hold. `epochs` are its shards' model versions.
     """
 
     name: str
@@ -53,6 +60,8 @@ class ModelStatus:
     rows: int
     answers: int
     fault: str | None = None
+    checkpoint: Cursor | None = None
+    epochs: tuple[int, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)

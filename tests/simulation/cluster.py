@@ -11,6 +11,7 @@ import pytest
 
 from tests.simulation.clients import CoordinatorClient, ShardClient, ShardPortClient
 from tests.simulation.environment import simulation
+from tests.simulation.guard import SETTINGS, ScriptedGuard
 from tests.simulation.network import Network
 from tests.simulation.scheduler import Process
 from tests.simulation.store import URL, MemoryStore
@@ -78,6 +79,7 @@ class Setup:
     rollback_bytes: int = 64 << 20
     is_local: bool = False
     active_limits: tuple[int, ...] = ()
+    has_guard: bool = False
 
 
 class Instance:
@@ -130,6 +132,7 @@ class Cluster:
     messages: what coordinators told the user.
     size: the committed numbers of workers and replicas, which outlive a coordinator.
     has_room: whether more shards can be added.
+    has_bad_data: whether the guard, if there is one, raises an alarm.
     is_ending: whether the coordinator has told the fleet to restart no more processes.
     """
 
@@ -152,6 +155,7 @@ class Cluster:
         self.processes: list[Process] = []
         self.servers: dict[str, tuple[Process, ShardServer]] = {}
         self.has_room = True
+        self.has_bad_data = False
         self.size = setup.workers, setup.replicas
         self.is_ending = False
         self.changes, self.changed = 0, WaitQueue()
@@ -251,7 +255,7 @@ class Cluster:
     ) -> Coordinator:
         """Build a coordinator in the calling process, without starting it."""
         coordinator = Coordinator(
-            replace(self.plan, **plan_changes),
+            replace(self.plan, guard=SETTINGS if self.setup.has_guard else None, **plan_changes),
             Fleet(self),
             clock=self.scheduler,
             notify=self._notify,
@@ -290,13 +294,17 @@ class Cluster:
                 scheduler.log(f"cannot start: {error}")
                 scheduler.sleep(LEASE_S / 2 if isinstance(error, StoreInUseError) else _RETRY_S)
                 continue
+            with scheduler.atomic():
+                guard = ScriptedGuard(self, coordinator) if self.setup.has_guard else None
             if instance.running is own:
                 self._is_running = True
                 self.add_members(*self.size)
                 self.end_surplus()
             coordinator.start(Retirement(coordinator).step)
+            if guard is not None:
+                scheduler.spawn("guard", guard.run, own)
             if instance.running is own:
-                self.target = JobTarget(coordinator)
+                self.target = JobTarget(coordinator, guard)
             instance.fill(coordinator, own.name)
             return
 

@@ -64,6 +64,21 @@ class Faults:
         self._active += 1
         self._scheduler.spawn("fault", run, self._scheduler.main.process)
 
+    def kill(self, instance: Instance) -> None:
+        """Kill a process now, unless another fault has it, and restart it soon."""
+
+        def run() -> None:
+            if instance not in self._busy:
+                self._record("kill", instance.name)
+                self._busy.append(instance)
+                instance.kill()
+                self._restart(instance)
+                self._busy.remove(instance)
+            self._active -= 1
+
+        self._active += 1
+        self._scheduler.spawn("fault", run, self._scheduler.main.process)
+
     def _choose(self) -> Callable[[Process | None], None]:
         of_store = [self._store_outage, self._store_errors, self._slow_store]
         if self._cluster.setup.is_local:  # nothing dies alone in one process, and calls are direct

@@ -21,6 +21,7 @@ from trilith.ps.store.manifest import decode_manifest
 from trilith.ps.store.names import MANIFESTS
 from trilith.ps.store.restore import restore_shards
 from trilith.ps.store.retired import with_retired
+from trilith.serving.replica_process import ReplicaProcess
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping
@@ -31,6 +32,7 @@ if TYPE_CHECKING:
     from trilith.ps.block.block import Cursor
     from trilith.ps.messages import Push
     from trilith.ps.store.manifest import Manifest, Skips
+    from trilith.serving.replica.replica import Replica
 
 ONCE = "each example is applied once"
 ONE_LEADER = "one leader a shard"
@@ -38,6 +40,7 @@ FENCED = "a fenced writer has no effect"
 RESTORES = "a committed checkpoint restores"
 FINISHED = "finished means that the last checkpoint holds the whole stream"
 CONVERGES = "replicas converge"
+HELD = "replicas serve the checkpoint of a pause or an alarm"
 BARRIER = "a barrier stops all shards at one position"
 DURABLE = "a completed operation lasts"
 PROGRESS = "progress"
@@ -55,6 +58,8 @@ class Checker:
         self._cluster = cluster
         self._scheduler = cluster.scheduler
         self._needed: set[str] = set()
+        # The counts in each checkpoint that was committed.
+        self._counts: dict[Cursor, dict[int, int]] = {}
         # Checkpoints that a replaced coordinator wrote after its successor had committed.
         self._late: set[Cursor] = set()
         # The process that first led a shard at a generation, by (shard, generation).
@@ -75,6 +80,9 @@ class Checker:
         except StoreError as error:
             self._scheduler.fail(RESTORES, f"checkpoint {manifest.at}: {error}")
             return
+        self._counts[manifest.at] = {
+            fid: count for shard in restored for fid, count in counts_in(shard).items()
+        }
         for chain, shard in zip(manifest.shards, restored, strict=True):
             found = counts_in(shard)
             with self._scheduler.atomic():
@@ -104,18 +112,32 @@ class Checker:
 
     def replicas_hold(self, skips: Skips) -> bool:
         """Return whether every replica serves the counts of the whole stream."""
-        lengths = self._cluster.stream.lengths
-        expected = expected_counts(lengths, skips)
-        fids = list(expected_counts(lengths, {}))
-        wanted = [expected.get(fid, 0) for fid in fids]
-        for instance in self._cluster.replica_instances:
-            if instance.program is None or not instance.program.replica.ready:
-                return False
-            with self._scheduler.atomic():
-                weights = instance.program.replica.read({TABLE: np.array(fids, dtype=np.uint64)})
-            if weights.rows[TABLE][:, 0].tolist() != wanted:
-                return False
-        return True
+        return self._replicas_serve(expected_counts(self._cluster.stream.lengths, skips))
+
+    def replicas_obey(self) -> bool:
+        """Return whether every replica serves the checkpoint of the pause or alarm, if there is one."""
+        coordinator = self._cluster.coordinator
+        if coordinator is None:
+            return False
+        at = coordinator.job.publishing.checkpoint
+        return at not in self._counts or self._replicas_serve(self._counts[at])
+
+    def on_heartbeat(self, process: ReplicaProcess) -> None:
+        """A replica that reports a held checkpoint serves exactly that checkpoint."""
+        with self._scheduler.atomic():
+            at, lengths = process.replica.held_at, self._cluster.stream.lengths
+            if at in self._counts and served_counts(process.replica, lengths) != self._counts[at]:
+                self._scheduler.fail(
+                    HELD, f"a replica reports checkpoint {at}, but differs from it"
+                )
+
+    def _replicas_serve(self, counts: Mapping[int, float]) -> bool:
+        with self._scheduler.atomic():
+            return all(
+                served_counts(one.program and one.program.replica, self._cluster.stream.lengths)
+                == counts
+                for one in self._cluster.replica_instances
+            )
 
     def _on_file(self, name: str, is_written: bool) -> None:
         if not is_written:
@@ -186,6 +208,15 @@ class Checker:
         )
 
 
+def served_counts(replica: Replica | None, lengths: Mapping[str, int]) -> dict[int, float] | None:
+    """Return the nonzero counts that a replica serves, or None if it is not ready."""
+    if replica is None or not replica.ready:
+        return None
+    fids = list(expected_counts(lengths, {}))
+    counts = replica.read({TABLE: np.array(fids, dtype=np.uint64)}).rows[TABLE][:, 0].tolist()
+    return {fid: count for fid, count in zip(fids, counts, strict=True) if count}
+
+
 @contextmanager
 def checked(cluster: Cluster) -> Iterator[Checker]:
     """Check the invariants of a cluster for as long as the context lasts."""
@@ -208,6 +239,7 @@ def checked(cluster: Cluster) -> Iterator[Checker]:
         _observe(patch, Leaders, "_replace_all", checker.on_routing)
         _observe(patch, barrier, "_wait_still", checker.on_barrier)
         _observe(patch, ShardClient, "begin_push", checker.on_send)
+        _observe(patch, ReplicaProcess, "hello", checker.on_heartbeat)
         yield checker
 
 

@@ -83,6 +83,8 @@ class Operator:
         frequent = [self._rollback, self._reshard]
         if not cluster.setup.is_local:
             frequent.append(self._scale)
+        if cluster.setup.has_guard:
+            frequent += [self._alarm, self._pause]
         operation = self._random.choice(
             [self._snapshot, self._failover, self._pause, *frequent * 2]
         )
@@ -142,5 +144,20 @@ class Operator:
     def _pause(self, target: JobTarget) -> None:
         what = self._random.choice(["training", "publishing"])
         target.pause(what)
-        self._scheduler.sleep(3.0 * self._random.random())
-        target.resume(what)
+        if what == "training" or self._ends_soon():
+            self._scheduler.sleep(3.0 * self._random.random())
+            target.resume(what)
+
+    def _alarm(self, _: JobTarget) -> None:
+        self._cluster.has_bad_data = True
+        self._scheduler.sleep(1.0)
+        if self._ends_soon():
+            self._scheduler.sleep(3.0 * self._random.random())
+            self._cluster.has_bad_data = False
+
+    def _ends_soon(self) -> bool:
+        """Draw whether a pause or an alarm ends before the next operation, and whether a replica restarts."""
+        replicas = self._cluster.replica_instances
+        if replicas and not self._cluster.setup.is_local and self._random.random() < 0.5:
+            self._faults.kill(self._random.choice(replicas))
+        return self._random.random() < 0.5

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 
 from tests.simulation.cluster import Setup, simulated_cluster
 from tests.simulation.faults import Faults
-from tests.simulation.invariants import BARRIER, CONVERGES, FINISHED, PROGRESS, checked
+from tests.simulation.invariants import BARRIER, CONVERGES, FINISHED, HELD, PROGRESS, checked
 from tests.simulation.operations import Operator
 from tests.simulation.scheduler import InvariantError
 from trilith.base.errors import PsError
@@ -85,6 +85,7 @@ def _setup(draw: random.Random) -> Setup:
         is_local=is_local,
         active_limits=tuple(draw.choices([1, 2, 4], k=draw.choice([0, 12]))),
     )
+    setup = replace(setup, has_guard=bool(setup.replicas) and draw.random() < 0.7)
     if setup.compact_after_blocks == 300 and setup.batch_size == 5:  # these runs merge blocks
         return replace(setup, compact_after_blocks=6, compact_least_bytes=1, compact_share=1_000)
     return setup
@@ -156,6 +157,12 @@ class _Run:
             )
 
         self._await(self._is_finished, "the job does not finish")
+        if not self._scheduler.until(self._checker.replicas_obey, _CONVERGENCE_S, 0.2):
+            self._scheduler.fail(HELD, "a replica does not serve the held checkpoint")
+        cluster = self._cluster
+        cluster.has_bad_data = False
+        if cluster.coordinator.job.publishing.is_paused:
+            cluster.in_coordinator("resume", lambda: cluster.target.resume("publishing")).result()
         if not self._scheduler.until(has_converged, _CONVERGENCE_S, 0.2):
             self._scheduler.fail(CONVERGES, "a replica does not serve the whole stream")
 

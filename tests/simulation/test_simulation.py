@@ -36,7 +36,7 @@ def test_no_seed_violates_an_invariant(group):
         counts += outcome.counts
     # The runs must really have met faults and completed operations.
     expected = {"kill", "hang", "messages lost", "store operations failed", "rollback", "reshard"}
-    assert expected | {"scale"} <= counts.keys()
+    assert expected | {"scale", "pause", "alarm"} <= counts.keys()
 
 
 def test_a_seed_gives_the_same_trace_twice_and_other_seeds_do_not():

@@ -2,7 +2,8 @@
 
 When a time window of the stream is anomalous:
 1. Replicas stop applying updates.
-2. The last good checkpoint becomes the snapshot `last-good`, and replicas serve it.
+2. The last good checkpoint becomes the snapshot `last-good`, and replicas serve it. The models of other
+   jobs revert to the same event time (cluster.coordinator.holds).
 3. The alarm is logged and sent to the webhook.
 
 Training and checkpoints continue. With `on_alarm: hold`, publishing resumes after a normal window. With
@@ -12,7 +13,7 @@ Publishing then resumes after the next normal window. A stream that only stalled
 The guard checks both the predictions that were served and those made at training time. During a hold, an older
 model serves, so only the latter show whether the current model may be published.
 
-After a crash, an existing `last-good` snapshot tells the next coordinator to keep publishing blocked.
+After a crash, the serving record or a `last-good` snapshot tells the next coordinator to keep the hold.
 """
 
 from __future__ import annotations
@@ -20,17 +21,19 @@ from __future__ import annotations
 import threading
 from collections import deque
 from contextlib import suppress
+from dataclasses import replace
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING
 
 from trilith.base.errors import FileMissingError, NoCheckpointError, PsError
 from trilith.cluster.coordinator.barrier import paused_workers
 from trilith.cluster.coordinator.context import Hold
+from trilith.cluster.coordinator.members import HEARD_WITHIN_S
 from trilith.cluster.coordinator.operations.rollback import roll_back
 from trilith.cluster.coordinator.operations.snapshot import PAUSE_WORKERS_S, commit_present, pin
 from trilith.cluster.coordinator.operations.webhook import Webhook
 from trilith.cluster.coordinator.pace import beat_s, review_s
-from trilith.cluster.coordinator.reports import GuardStatus
+from trilith.cluster.coordinator.reports import GuardStatus, first_reasons
 from trilith.ingest.errors import WorkerError
 from trilith.ps.store.names import GUARD, LAST_GOOD
 from trilith.ps.store.retired import with_retired
@@ -78,7 +81,7 @@ class PublishingGuard:
         # _good is the newest checkpoint from before the latest good window. _later lists the checkpoints
         # since, each with the window of its newest example.
         newest = self._job.store.newest
-        self._good = None if newest is None else newest.at
+        self._good = newest.at if newest is not None and newest.holds_all_shards else None
         self._later: deque[tuple[int, Cursor]] = deque()
         # Whether this hold has rolled back. It then ends with the next good window.
         self._has_gone_back = False
@@ -90,7 +93,7 @@ class PublishingGuard:
     def status(self) -> GuardStatus:
         hold = self._job.publishing.hold
         if hold is not None:
-            epoch = 0 if hold.checkpoint is None else hold.checkpoint.epoch
+            epoch = 0 if hold.checkpoint is None else self._served_epoch()
             return GuardStatus("holding", hold.reasons, hold.since_us, epoch)
         return GuardStatus("watching" if self._guard.is_ready(self._latest) else "learning")
 
@@ -134,10 +137,24 @@ class PublishingGuard:
             self._guard.look(number, self._relevant(number, seen), passed)
         if self._guard.alarms and self._job.publishing.hold is None:
             self._hold()
+        else:
+            self._revert()  # the store may have failed at the alarm
 
     def release(self) -> None:
         """Resume publishing within a second, and accept the data from now on as normal."""
         self._is_released.set()
+
+    def _served_epoch(self) -> int:
+        """Return the held checkpoint's version if all serving replicas report that they obey, and else 0."""
+        job, at = self._job, self._job.publishing.checkpoint
+        wanted = {**job.publishing.others, job.plan.name: at}
+        obeyed = [
+            model.checkpoint is not None and model.checkpoint == wanted.get(model.name)
+            for one in job.members.replicas(HEARD_WITHIN_S)
+            for model in one.models.models
+            if one.status.ready and model.name in (job.plan.name, one.models.live)
+        ]
+        return at.epoch if at is not None and obeyed and all(obeyed) else 0
 
     def _relevant(self, number: int, seen: Observation) -> Observation:
         """Drop a window's served predictions unless they come from the model that is being published."""
@@ -163,7 +180,7 @@ class PublishingGuard:
 
     def _record_checkpoint(self) -> None:
         newest = self._job.store.newest
-        if newest is None:
+        if newest is None or not newest.holds_all_shards:
             return
         window = self._windows.number_at(newest.event_ts_us)
         if self._later and self._later[-1][0] == window:
@@ -195,22 +212,25 @@ class PublishingGuard:
     def _hold(self) -> None:
         job = self._job
         reasons = tuple(str(alarm) for alarm in self._guard.alarms)
-        job.publishing.hold = Hold(reasons, job.clock.now_us())  # 1
-        job.fleet.nudge()
+        self._coordinator.holds.set_hold(Hold(reasons, job.clock.now_us()))  # 1
         self._has_gone_back = False
         where = "replicas keep their current weights"
-        if self._good is not None:
-            try:
-                store = job.store.checkpoints("the guard")
-                self._good = self._pin(store, self._good)  # 2
-            except PsError as error:
-                job.notify(f"guard: cannot snapshot the last good checkpoint: {error}")
-            else:
-                job.publishing.hold = Hold(reasons, job.publishing.hold.since_us, self._good)
-                job.fleet.nudge()
-                where = f"replicas serve the checkpoint of epoch {self._good.epoch}"
+        try:
+            if (good := self._revert()) is not None:  # 2
+                where = f"replicas revert to the checkpoint of epoch {good.epoch}"
+        except PsError as error:
+            job.notify(f"guard: cannot snapshot the last good checkpoint: {error}")
         self._save(at_once=True)
-        self._report("held", f"publishing is held, {where}: {'; '.join(reasons)}")  # 3
+        self._report("held", f"publishing is held, {where}: {first_reasons(reasons)}")  # 3
+
+    def _revert(self) -> Cursor | None:
+        """Pin the last good checkpoint if a hold lacks it, and return the one to serve. Raises StoreError."""
+        state, hold = self._job.publishing, self._job.publishing.hold
+        if hold is None or hold.checkpoint is not None or self._good is None:
+            return None
+        self._good = self._pin(self._job.store.checkpoints("the guard"), self._good)
+        self._coordinator.holds.set_hold(replace(hold, checkpoint=self._good))
+        return state.checkpoint
 
     def _pin(self, store: CheckpointStore, good: Cursor) -> Cursor:
         with suppress(NoCheckpointError), store.reading() as catalog:
@@ -226,9 +246,9 @@ class PublishingGuard:
                 job.store.checkpoints("the guard").reading() as catalog,
             ):
                 delete_snapshot(catalog.location, LAST_GOOD)
-        job.publishing.hold = None
-        job.fleet.nudge()
-        self._report("released", f"publishing resumes: {why}")
+        self._coordinator.holds.set_hold(None)
+        what = "stays paused, but the hold ends" if job.publishing.is_paused else "resumes"
+        self._report("released", f"publishing {what}: {why}")
 
     def _roll_back(self, good: Cursor) -> None:
         """Roll back to the last good checkpoint, and skip all records since."""
@@ -284,15 +304,17 @@ class PublishingGuard:
                 restore_guard(self._guard, location.read(GUARD))
             except GuardError as error:
                 job.notify(f"guard: starting with a new baseline: {error}")
-        if held is not None:
-            self._good = held
-            job.publishing.hold = Hold(
-                ("publishing was held when the job stopped",), job.clock.now_us(), held
-            )
-            job.notify(
-                f"guard: publishing is still held, replicas serve the checkpoint of epoch {held.epoch}; "
-                "it resumes when the data is normal, or with ps-admin resume publishing"
-            )
+        hold = job.publishing.hold
+        if held is None and hold is None:
+            return
+        self._good = held or job.publishing.checkpoint
+        hold = hold or Hold(("publishing was held when the job stopped",), job.clock.now_us())
+        self._coordinator.holds.set_hold(replace(hold, checkpoint=held), saves=False)
+        where = "" if held is None else f" at the checkpoint of epoch {held.epoch}"
+        job.notify(
+            f"guard: publishing is still held{where}; it resumes when the data is normal, or with "
+            "ps-admin resume publishing"
+        )
 
     def _save(self, *, at_once: bool = False) -> None:
         """Save the anomaly baseline to the store, at most once per _SAVE_S seconds unless `at_once`."""

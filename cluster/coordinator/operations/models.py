@@ -110,6 +110,8 @@ def add_model(
         )
 
     choice.change(added, model, requested)
+    if not job.publishing.is_on:
+        coordinator.holds.save()
 
 
 def share_model(
@@ -154,6 +156,8 @@ def remove_model(
         )
 
     choice.change(removed, requested=requested)
+    if not coordinator.job.publishing.is_on:
+        coordinator.holds.save()
 
 
 def promote(

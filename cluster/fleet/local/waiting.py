@@ -33,10 +33,11 @@ from trilith.model.errors import ModelError
 from trilith.ps.net.feed_store import StoredBlocks
 from trilith.ps.routing_table import RoutingTable
 from trilith.ps.store.catalog import CheckpointCatalog
+from trilith.ps.store.inventory import age_order
 from trilith.ps.store.lease import current_holder
 from trilith.ps.store.names import LAST_GOOD
 from trilith.ps.store.opening import open_location
-from trilith.ps.store.serving_record import read_serving_record
+from trilith.ps.store.serving_record import ServingRecord, read_serving_record
 from trilith.ps.store.snapshots import is_held
 from trilith.serving.errors import ServerStartError
 from trilith.serving.heartbeat import DesiredReplicaState
@@ -50,6 +51,7 @@ if TYPE_CHECKING:
     from trilith.base.clock import Clock
     from trilith.cluster.fleet.job_processes import AppendRecords
     from trilith.job.plan import Plan
+    from trilith.ps.block.block import Cursor
     from trilith.ps.net.feed import Connect
     from trilith.ps.net.feed_source import BlockSource
     from trilith.ps.routing_table import Leader
@@ -94,7 +96,8 @@ class WaitingProcess:
         self._location = open_location(plan.store.url)
         self._stack = ExitStack()
         self._followers: list[StoreReplication] = []
-        self._is_held = False
+        self._record = ServingRecord()
+        self._held_at: Cursor | None = None
         self._models = ServedModels(0, plan.name)
         self._reported: dict[str, str] = {}
         self._fleet: tuple[ReplicaCoordination, Connect] | None = None
@@ -156,9 +159,13 @@ class WaitingProcess:
     def replica_heartbeat(self, heartbeat: ReplicaHeartbeat) -> DesiredReplicaState:
         if self._fleet is not None:
             return self._fleet[0].replica_heartbeat(heartbeat)
-        models = self._models
-        is_known = models.version == heartbeat.models.version
-        return DesiredReplicaState(_NO_LEADERS, models=None if is_known else models)
+        models, held = self._models, self._record.held
+        return DesiredReplicaState(
+            _NO_LEADERS,
+            publishing=held is None,
+            models=None if models.version == heartbeat.models.version else models,
+            other_checkpoints={} if held is None else held.others,
+        )
 
     def _connect(self, leader: Leader, shards: int) -> BlockSource:
         if self._fleet is None:
@@ -181,11 +188,17 @@ class WaitingProcess:
             self._report("weights", f"keeping the current weights: {_why_stale(error)}")
 
     def _heeds_hold(self) -> bool:
-        """Return whether the anomaly guard is blocking updates, and if so serve the last good checkpoint."""
-        holds = is_held(self._location)
-        if holds and not self._is_held:
-            self._load(CheckpointCatalog(self._location).named(LAST_GOOD))
-        self._is_held = holds
+        """Return whether publishing is paused or held, and if so serve the checkpoint for that."""
+        catalog, held = CheckpointCatalog(self._location), self._record.held
+        found = [] if held is None or held.checkpoint is None else [held.checkpoint]
+        if is_held(self._location):  # earlier releases record a hold only by this snapshot
+            found += [one.manifest.at for one in catalog.snapshots() if one.name == LAST_GOOD]
+        at = min(found, key=age_order, default=None)
+        if at is not None and at != self._held_at:
+            self._held_at = None
+            manifest = catalog.read(at)
+            self._load(catalog.chain_without(manifest, ()) or manifest)
+        self._held_at, holds = at, held is not None or at is not None
         for replica in self.replicas:
             replica.replica.is_held = holds
         return holds
@@ -194,6 +207,9 @@ class WaitingProcess:
         """Create the replicas and listen once they are ready. Return False if the checkpoint is damaged."""
         plan = self._plan = self._plan.fitted(TrainedModel(newest.description))
         self._read_models()
+        if self._record.held is not None and self._record.held.checkpoint is None:
+            self._report("weights", "nothing is served until publishing resumes")
+            return False
         for number in range(plan.serve.replicas):
             self._add_replica(number)
         try:
@@ -252,11 +268,10 @@ class WaitingProcess:
     def _read_models(self) -> None:
         """Load the list of served models from the store. If any model is unreadable, keep the previous list."""
         plan = self._plan
-        if plan.follow_model is None or plan.serve.is_multiprocess:
-            return
         try:
-            record = read_serving_record(self._location)
-            if record.version == self._models.version:
+            record = self._record = read_serving_record(self._location)
+            is_known = record.version == self._models.version
+            if is_known or plan.follow_model is None or plan.serve.is_multiprocess:
                 return
             followed: list[FollowedModel] = [
                 replace(plan.follow_model(source), added=source.added) for source in record.sources

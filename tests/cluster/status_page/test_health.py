@@ -10,11 +10,13 @@ from numpy.random import default_rng
 
 from tests.cluster.status_page.synthetic import half_an_hour, in_trouble, job_at
 from trilith.cluster.coordinator.history import HistoryProgress
-from trilith.cluster.coordinator.reports import ServedModel, Trainer
+from trilith.cluster.coordinator.reports import GuardStatus, ServedModel, Trainer
 from trilith.cluster.status_page.health import problems_of
 from trilith.cluster.status_page.metrics import JobMetrics
 from trilith.ingest.joiner.status import JoinStatus
+from trilith.ps.block.block import Cursor
 from trilith.serving.server.request_counts import RequestCounts
+from trilith.serving.server.served_models import ModelsReport, ModelStatus
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -36,6 +38,22 @@ def test_the_worst_comes_first() -> None:
     assert [one.level for one in found] == ["bad", "bad", "warning", "warning"]
     assert found[0].text.startswith("The guard is holding back model updates: category is missing")
     assert "model version 6,810" in found[0].advice
+
+
+def test_an_alarm_shows_three_reasons_and_the_versions_that_replicas_report() -> None:
+    def alarm(epoch, **reported):
+        models = ModelsReport(1, "new", (ModelStatus("new", True, 0.0, 0, 0, 0, **reported),))
+        promoted = [ServedModel("new", "live", 1.0, 3, 3, None, None, 0)]
+        guard = GuardStatus("holding", tuple("abcde"), 0, epoch)
+        status = replace(WELL.status, guard=guard, models=promoted)
+        replicas = [replace(one, models=models) for one in WELL.replicas]
+        return problems_of(replace(WELL, status=status, replicas=replicas))[0]
+
+    found = alarm(0, epochs=(160, 160))
+    assert found.text.endswith("updates: a; b; c; and 2 more")
+    assert found.advice.startswith("replicas serve new at version 160; they have not all reverted")
+    found = alarm(47, epochs=(9, 8), checkpoint=Cursor(9, 1))
+    assert found.advice == "replicas serve new at version 9 until the data is normal again"
 
 
 def stale(job: JobSnapshot) -> JobSnapshot:

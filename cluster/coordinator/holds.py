@@ -1,0 +1,262 @@
+"""Pause or hold publishing, and keep that state and its checkpoints in the store (docs/adr/0042)."""
+
+from __future__ import annotations
+
+import threading
+from contextlib import suppress
+from functools import partial
+from typing import TYPE_CHECKING
+
+from trilith.base.errors import NoCheckpointError, PsError, StoreUnavailableError
+from trilith.cluster.coordinator.context import Hold
+from trilith.ps.store.catalog import CheckpointCatalog, checkpoints_of
+from trilith.ps.store.inventory import age_order
+from trilith.ps.store.names import held_snapshot
+from trilith.ps.store.opening import open_location
+from trilith.ps.store.serving_record import HeldModels
+from trilith.ps.store.snapshots import create_snapshot, delete_snapshot
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from trilith.cluster.coordinator.checkpoint_store import CheckpointStore
+    from trilith.cluster.coordinator.checkpoints import Checkpoints
+    from trilith.cluster.coordinator.context import CoordinatorContext
+    from trilith.cluster.coordinator.model_choice import ModelChoice
+    from trilith.ps.block.block import Cursor
+    from trilith.serving.server.served_models import FollowedModel
+
+# How long a caller waits for a change to be saved. Saving then continues in the background.
+_WAIT_S = 5.0
+# Retries back off, because each one lists the stores, and another job's store may be read-only.
+_FIRST_RETRY_S, _LAST_RETRY_S = 1.0, 60.0
+# A checkpoint that starts later than this after a pause would hold updates that the pause must keep out.
+_PROMPT_S = 1.0
+
+
+class Holds:
+    """The only writer of `job.publishing`. Thread-safe.
+
+    A change takes effect at once, even if the store fails, and is saved as soon as possible. Until publishing
+    resumes, the checkpoint of a model is only ever replaced by an older one.
+    """
+
+    def __init__(
+        self, job: CoordinatorContext, models: ModelChoice, checkpoints: Checkpoints
+    ) -> None:
+        self._job = job
+        self._models = models
+        self._checkpoints = checkpoints
+        self._changing, self._saving = threading.Lock(), threading.Lock()
+        self._changes = 0
+        # The stores of other jobs that may have a snapshot of this job.
+        self._stores: set[str] = set()
+        self._reported: set[str] = set()
+
+    @property
+    def _store(self) -> CheckpointStore:
+        return self._job.store.checkpoints("holding publishing")
+
+    def restore(self, *, is_successor: bool) -> None:
+        """Restore the saved state, before any replica reports. Raises StoreUnavailableError."""
+        job, state, held = self._job, self._job.publishing, self._models.load().held
+        if held is None:
+            return
+        at = held.checkpoint if held.checkpoint and self._is_servable(held.checkpoint) else None
+        state.is_paused = held.is_paused and (is_successor or at is not None)
+        if held.reasons and job.plan.guard and job.plan.serve.replicas:
+            state.hold = Hold(held.reasons, held.since_us)
+        if not state.is_on:
+            state.since_us, state.pinned, state.others = held.since_us, at, held.others
+        if state.is_paused:
+            job.notify("publishing is still paused; to continue, run ps-admin resume publishing")
+        elif held.is_paused:
+            job.notify("publishing is no longer paused: this model has no checkpoint of the pause")
+
+    def pause(self) -> None:
+        """Stop publishing, and make replicas serve a checkpoint of the present or the guard's checkpoint."""
+        job = self._job
+        if self._change(is_paused=True):
+            pin = partial(self._pin_present, job.publishing.since_us, job.clock.monotonic_s())
+            self.save(wait_s=0.0)  # the checkpoint may take long
+            self.save(pin)
+        else:
+            self.save()
+
+    def resume(self) -> None:
+        """End the operator's pause. A hold of the guard remains."""
+        self._change(is_paused=False)
+        self.save()
+
+    def set_hold(self, hold: Hold | None, *, saves: bool = True) -> None:
+        """Begin, change or end the guard's hold. Until the coordinator starts, `saves` must be False."""
+        self._change(is_paused=None, hold=hold)
+        if saves:
+            self.save()
+
+    def save(self, first: Callable[[], None] = lambda: None, wait_s: float = _WAIT_S) -> None:
+        """Call `first` and save the state in the background, and wait up to `wait_s` for the first attempt."""
+        job, tried = self._job, threading.Event()
+        if job.plan.store is None:
+            return
+
+        def run() -> None:
+            first()
+            with self._changing:
+                self._changes = number = self._changes + 1
+            delay_s = _FIRST_RETRY_S
+            while True:
+                with self._saving:
+                    is_saved = self._save()
+                tried.set()
+                # After a later change, its own thread retries.
+                if is_saved or job.lifecycle.stopped.wait(delay_s) or number != self._changes:
+                    return
+                delay_s = min(2 * delay_s, _LAST_RETRY_S)
+
+        threading.Thread(target=run, name="holds", daemon=True).start()
+        tried.wait(wait_s)
+
+    def _change(self, *, is_paused: bool | None, hold: Hold | None = None) -> bool:
+        """Set `is_paused`, or else the hold. Return whether publishing was on."""
+        state = self._job.publishing
+        with self._changing:
+            self._changes += 1
+            was_on, state.pinned = state.is_on, state.checkpoint
+            if is_paused is None:
+                state.hold = hold
+            else:
+                state.is_paused = is_paused
+            if was_on or state.is_on:
+                state.since_us, state.pinned, state.others = self._job.clock.now_us(), None, {}
+                self._reported = set()
+        self._job.fleet.nudge()
+        return was_on
+
+    def _pin_present(self, since_us: int, began_s: float) -> None:
+        job, state = self._job, self._job.publishing
+        with self._checkpoints.alone():
+            # If the commit fails, an older checkpoint serves. The job reports a failing store anyway.
+            with suppress(PsError):
+                if job.clock.monotonic_s() - began_s < _PROMPT_S:
+                    self._checkpoints.commit()
+            newest = job.store.newest
+        with self._changing:
+            is_due = state.is_paused and state.since_us == since_us and state.checkpoint is None
+            if is_due and newest is not None and newest.holds_all_shards:
+                state.pinned = newest.at
+        job.fleet.nudge()
+
+    def _save(self) -> bool:
+        """Bring the stores up to date, and return whether all steps succeeded.
+
+        1. Pin the job's own checkpoint, and write the record.
+        2. Choose and pin a checkpoint of each other model, and write the record again.
+        3. Delete the snapshots that the record no longer needs.
+
+        A crash between steps leaves only extra snapshots, which the next coordinator deletes.
+        """
+        state, number = self._job.publishing, self._changes
+        followed = [one for name in self._models.names if (one := self._models.followed(name))]
+        self._stores |= {one.store for one in followed}
+        at, hold = state.checkpoint, state.hold
+        if not state.is_paused and hold is not None and hold.checkpoint == at:
+            at = None  # the guard has its own snapshot
+        done = [self._try(self._pin_own, at), self._try(self._write)]  # 1
+        if followed and not state.is_on:  # 2
+            done += [self._try(self._choose, one, number) for one in followed]
+            done.append(self._try(self._write))
+        if not all(done) or number != self._changes:
+            return False
+        kept = {one.store: state.others.get(one.name) for one in followed}
+        done = [self._try(self._unpin, url, kept.get(url)) for url in sorted(self._stores)]  # 3
+        if all(done):
+            self._stores = set(kept)
+        # The store of a model that cannot be read yet may need a change too.
+        return self._try(self._unpin, None, at) and all(done) and not self._models.faults
+
+    def _write(self) -> None:
+        state = self._job.publishing
+        with self._changing:
+            reasons = () if state.hold is None else state.hold.reasons
+            held = HeldModels(
+                state.since_us, state.is_paused, reasons, state.checkpoint, state.others
+            )
+        self._models.keep_held(held if held.is_paused or reasons else None)
+
+    def _choose(self, model: FollowedModel, number: int) -> None:
+        """Pin another job's newest checkpoint from before the hold, and from before the guard's bad data."""
+        state, catalog = self._job.publishing, CheckpointCatalog(open_location(model.store))
+        hold, before, inventory = state.hold, state.others.get(model.name), catalog.survey()
+        usable = [
+            one
+            for one in checkpoints_of(inventory)
+            if one.model == model.specs[0].model and not one.missing_files
+            if inventory.manifests[one.at].holds_model
+        ]
+        if not usable:
+            raise NoCheckpointError(f"model {model.name} has no trained checkpoint yet")
+        if before is None:
+            usable = [one for one in usable if one.created_us <= state.since_us] or usable
+        else:
+            usable = [one for one in usable if age_order(one.at) <= age_order(before)] or usable[:1]
+        if hold is not None and hold.checkpoint is not None:
+            good = self._store.manifest_of(hold.checkpoint.epoch)
+            older = [one for one in usable if one.event_ts_us <= good.event_ts_us]
+            if not older:
+                self._report(
+                    f"model {model.name} has no checkpoint as old as the last good one, so replicas "
+                    "revert to its oldest, which may have trained on bad data"
+                )
+            usable = older or usable[:1]
+        with self._changing:
+            if number != self._changes:
+                return
+            others = {name: at for name, at in state.others.items() if name in self._models.names}
+            state.others = {**others, model.name: usable[-1].at}
+        self._job.fleet.nudge()
+        self._pin(catalog, usable[-1].at)
+
+    def _pin_own(self, at: Cursor | None) -> None:
+        if at is not None:
+            with self._store.reading() as catalog:
+                self._pin(catalog, at)
+
+    def _pin(self, catalog: CheckpointCatalog, at: Cursor) -> None:
+        job = self._job
+        create_snapshot(catalog, held_snapshot(job.plan.name, at), at, now_us=job.clock.now_us())
+
+    def _unpin(self, url: str | None, kept: Cursor | None) -> None:
+        """Delete this job's snapshots, except that of `kept`, from another job's store or (None) its own."""
+        location = self._store.location if url is None else open_location(url)
+        for snapshot in list(CheckpointCatalog(location).snapshots()):
+            at = snapshot.manifest.at
+            if at != kept and snapshot.name == held_snapshot(self._job.plan.name, at):
+                self._store.check()  # a replaced coordinator must not delete its successor's
+                delete_snapshot(location, snapshot.name)
+
+    def _is_servable(self, at: Cursor) -> bool:
+        try:
+            return self._store.manifest_of(at.epoch).model == self._job.layout.specs[0].model
+        except StoreUnavailableError:
+            raise
+        except PsError:
+            return False
+
+    def _try(self, step: Callable[..., None], *arguments: object) -> bool:
+        lifecycle = self._job.lifecycle
+        if lifecycle.stopped.is_set():
+            return False
+        try:
+            step(*arguments)
+        except PsError as error:
+            if not lifecycle.stopped.is_set() and not lifecycle.stop_if_replaced(error):
+                text = f"cannot save which checkpoints replicas serve: {error}; will retry"
+                self._report(text, type(error).__name__)
+            return False
+        return True
+
+    def _report(self, message: str, kind: str | None = None) -> None:
+        if (kind or message) not in self._reported:
+            self._reported.add(kind or message)
+            self._job.notify(message)

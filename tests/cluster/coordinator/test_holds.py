@@ -1,0 +1,278 @@
+"""During a pause or an alarm, every replica serves the checkpoint that the store records."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from types import SimpleNamespace
+
+import pytest
+
+from tests.simulation.invariants import served_counts
+from tests.simulation.store import MemoryStore
+from tests.simulation.stream import expected_counts
+from trilith.base.errors import StoreUnavailableError
+from trilith.cluster.coordinator import holds, trainers
+from trilith.cluster.coordinator.context import Hold
+from trilith.ps.store.catalog import CheckpointCatalog
+from trilith.ps.store.serving_record import ModelSource, read_serving_record
+from trilith.serving.server import model_set
+from trilith.serving.server.served_models import FollowedModel
+
+LENGTHS = {"p": 80}
+
+
+@pytest.fixture
+def started(make_world):
+    def start(**settings):
+        world = make_world(**{"lengths": LENGTHS, "replicas": 1} | settings)
+        world.stream.limit = 10
+        world.start()
+        world.train_to(10)
+        return world
+
+    return start
+
+
+def process(world):
+    return world.cluster.replica_instances[0].program
+
+
+def serves(world, offset, replica=None):
+    replica = replica or (process(world) and process(world).replica)
+    with world.scheduler.atomic():
+        return served_counts(replica, LENGTHS) == expected_counts({"p": offset}, {})
+
+
+def settles_at(world, offset, replica=None):
+    world.until(lambda: serves(world, offset, replica), f"the replica serves offset {offset}")
+    world.scheduler.sleep(3.0)
+    assert serves(world, offset, replica)
+
+
+def restart_replica(world):
+    world.restart(world.cluster.replica_instances[0])
+    world.scheduler.sleep(1.0)
+
+
+def snapshot(world):
+    epoch = world.target.create_snapshot("good").epoch
+    return world.coordinator.job.store.manifest_of(epoch).at
+
+
+def pins(world, store=None):
+    with world.scheduler.atomic():
+        return sorted(CheckpointCatalog(store or world.cluster.store).survey().pins)
+
+
+def fail_reads(world, is_failing):
+    """Make the reads of some files fail, and return the list of the other reads."""
+    store, reads = world.cluster.store, []
+
+    def read(name):
+        if is_failing(name):
+            raise StoreUnavailableError(f"{name}: no response")
+        reads.append(name)
+        return MemoryStore.read(store, name)
+
+    store.read = read
+    return reads
+
+
+@pytest.mark.parametrize("restarted", ["replica", "coordinator", "job"])
+@pytest.mark.parametrize("every_s", [0.25, 3_600.0])
+def test_a_pause_outlasts_pruning_and_a_restart(started, restarted, every_s):
+    world = started(checkpoint_every_s=every_s, keep_checkpoints=1)
+    world.target.pause("publishing")
+    world.train_to(40)
+    world.target.create_snapshot("later")
+    world.target.prune(dry_run=False)
+    if restarted == "coordinator":
+        world.replace_coordinator()
+    elif restarted == "job":
+        world.coordinator.stop()
+        world.start()
+    restart_replica(world)
+    settles_at(world, 10)
+    assert world.target.status().paused == ("publishing",)
+    assert any("still paused" in one for one in world.messages) == (restarted != "replica")
+    world.target.resume("publishing")
+    settles_at(world, 40)
+    assert pins(world) == ["later"]
+    assert world.replace_coordinator().job.publishing.is_on
+
+
+def test_a_pause_takes_effect_while_the_store_is_down_and_is_saved_later(started):
+    world = started()
+    world.train_to(10, saved=True)
+    settles_at(world, 10)
+    world.cluster.store.is_down = True
+    world.target.pause("publishing")
+    world.scheduler.sleep(1.0)  # until the next heartbeat
+    world.train_to(40)
+    settles_at(world, 10)
+    world.cluster.store.is_down = False
+    world.until(lambda: read_serving_record(world.cluster.store).held, "the pause is saved")
+    world.replace_coordinator()
+    restart_replica(world)
+    settles_at(world, 10)
+    assert sum("cannot save which checkpoints" in one for one in world.messages) == 1
+
+
+@pytest.mark.parametrize("pauses_first", [True, False])
+def test_a_pause_keeps_the_last_good_checkpoint_after_the_alarm(started, pauses_first):
+    world = started()
+    good, holding = snapshot(world), world.coordinator.holds
+    world.train_to(40)
+    steps = [holding.pause, lambda: holding.set_hold(Hold(("bad data",), 0, good))]
+    for step in steps if pauses_first else reversed(steps):
+        step()
+    holding.set_hold(None)
+    world.replace_coordinator()
+    restart_replica(world)
+    settles_at(world, 10)
+    assert pins(world) == ["good", f"held-by-job_{good.epoch}"]
+
+
+def test_an_alarm_does_not_advance_a_pause(started):
+    world = started()
+    world.target.pause("publishing")
+    world.train_to(40)
+    world.coordinator.holds.set_hold(Hold(("bad data",), 0, snapshot(world)))
+    settles_at(world, 10)
+
+
+@pytest.mark.parametrize("shards", [1, 3])
+@pytest.mark.parametrize("is_good_older", [True, False])
+def test_old_and_new_replicas_revert_in_a_resharded_job(started, shards, is_good_older):
+    world = started()
+    good = snapshot(world) if is_good_older else None
+    world.target.reshard(shards, dry_run=False)
+    good = good or snapshot(world)
+    world.train_to(40)
+    settles_at(world, 40)
+    world.coordinator.holds.set_hold(Hold(("bad data",), 0, good))
+    settles_at(world, 10)
+    restart_replica(world)
+    settles_at(world, 10)
+    world.coordinator.holds.set_hold(None)
+    world.train_to(60)
+    settles_at(world, 60)
+
+
+def test_a_replica_keeps_one_version_if_a_shard_of_the_checkpoint_is_unreadable(started):
+    world = started()
+    good = snapshot(world)
+    world.train_to(40, saved=True)
+    settles_at(world, 40)
+    reads = fail_reads(world, lambda name: "shard-0001" in name)
+    world.coordinator.holds.set_hold(Hold(("bad data",), 0, good))
+    world.scheduler.sleep(10.0)
+    assert serves(world, 40)
+    assert not [name for name in reads if "shard-0000" in name]
+    assert "no response" in world.target.status().replicas[0].last_error
+    fail_reads(world, lambda _: False)
+    settles_at(world, 10)
+
+
+def test_a_replica_reports_a_mix_if_the_store_fails_during_the_switch(started):
+    world = started()
+    good = snapshot(world)
+    world.train_to(40, saved=True)
+    settles_at(world, 40)
+    replica = process(world).replica
+    fail_reads(world, lambda name: "shard-0001" in name and not replica.follows(2))
+    world.coordinator.holds.set_hold(Hold(("bad data",), 0, good))
+    world.scheduler.sleep(5.0)
+    [status] = world.target.status().replicas
+    assert "a mix of two model versions" in status.last_error
+    assert status.epochs[0] <= good.epoch < status.epochs[1]
+    fail_reads(world, lambda _: False)
+    settles_at(world, 10)
+
+
+def test_the_guard_reports_its_checkpoint_only_once_replicas_serve_it(started):
+    world = started(has_guard=True)
+    for offset in (10, 20, 30):
+        world.train_to(offset, saved=True)
+        world.scheduler.sleep(2.0)
+    fail_reads(world, lambda name: "shard-" in name)
+    world.cluster.has_bad_data = True
+    world.scheduler.sleep(5.0)
+    guard = world.target.status().guard
+    assert (guard.state, guard.epoch) == ("holding", 0)
+    fail_reads(world, lambda _: False)
+    settles_at(world, 20)
+    world.replace_coordinator()
+    settles_at(world, 20)
+    guard = world.target.status().guard
+    assert guard.reasons == ("bad data",)
+    assert guard.epoch == world.coordinator.job.publishing.hold.checkpoint.epoch
+
+
+def test_the_guard_reverts_once_a_store_that_was_down_at_the_alarm_is_back(started):
+    world = started(has_guard=True)
+    for offset in (10, 20, 30):
+        world.train_to(offset, saved=True)
+        world.scheduler.sleep(2.0)
+    world.cluster.store.is_down = world.cluster.has_bad_data = True
+    settles_at(world, 30)
+    world.cluster.store.is_down = False
+    settles_at(world, 20)
+
+
+class Challenger:
+    """A promoted model whose store receives a copy of each of the job's checkpoints."""
+
+    def __init__(self, world, monkeypatch):
+        self.world, self.store = world, MemoryStore(world.scheduler)
+        own, plan = world.cluster.store, world.cluster.plan
+
+        def copy(name, is_written):
+            if is_written and name.startswith(("blocks", "bases", "commits")):
+                self.store._files[name] = own._files[name]
+
+        own.observers.append(copy)
+        for name in own._files:
+            copy(name, True)
+        for module in (holds, trainers, model_set):
+            monkeypatch.setattr(module, "open_location", lambda _: self.store)
+        model = FollowedModel("other", "url", plan.examples.features, plan.make_model, plan.shards)
+        world.cluster.plan = replace(plan, follow_model=lambda _: replace(model, added=1))
+        promoted = {"live": "other", "sources": (ModelSource("other", ""),)}
+        world.coordinator.models.change(lambda record: replace(record, **promoted), model)
+
+    def load(self):
+        """Give the replica's process a new set of models, and return its copy of the challenger."""
+        world, program = self.world, process(self.world)
+        server = SimpleNamespace(
+            prepare=lambda predictor: predictor,
+            serve=lambda *_: None,
+            metrics=SimpleNamespace(answers_by_model=dict),
+        )
+        models = model_set.ModelSet(program._predictor, server, world.scheduler, program.nudge)
+        program._models = models
+        world.until(lambda: models._followed, "the replica knows the challenger")
+        return models._followed["other"].predictor.replica
+
+
+def test_a_promoted_model_obeys_a_pause_and_an_alarm(started, monkeypatch):
+    world = started()
+    good, challenger = snapshot(world), Challenger(world, monkeypatch)
+    replica = challenger.load()
+    world.target.reshard(3, dry_run=False)
+    world.train_to(20, saved=True)
+    world.target.pause("publishing")
+    world.train_to(40, saved=True)
+    settles_at(world, 20, replica)
+    world.coordinator.holds.set_hold(Hold(("bad data",), 0, good))
+    settles_at(world, 10, replica)
+    world.coordinator.holds.set_hold(None)
+    world.replace_coordinator()
+    restart_replica(world)
+    replica = challenger.load()
+    settles_at(world, 10, replica)
+    held = world.coordinator.job.publishing.others["other"]
+    assert pins(world, challenger.store) == [f"held-by-job_{held.epoch}"]
+    world.target.resume("publishing")
+    settles_at(world, 40, replica)
+    assert pins(world, challenger.store) == []
