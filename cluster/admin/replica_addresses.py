@@ -6,6 +6,7 @@ import logging
 from typing import TYPE_CHECKING
 
 from trilith.base.errors import FileMissingError, SpecError, StoreError
+from trilith.ps.store.names import ADDRESSES
 from trilith.ps.store.opening import open_location
 
 if TYPE_CHECKING:
@@ -15,7 +16,6 @@ if TYPE_CHECKING:
     from trilith.ps.store.location import Location
 
 logger = logging.getLogger(__name__)
-ADDRESSES = "replicas.addresses"
 
 
 def from_store(url: str | Path, *, timeout_s: float = 5.0) -> Callable[[], tuple[str, ...]]:

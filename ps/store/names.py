@@ -10,6 +10,7 @@ snapshots/NAME.snapshot                        a checkpoint that retention never
 retired/g000000000007.offsets                  the stream offsets of deleted input files
 model.definition                               the job keys that concern the model
 serving.models                                 the models to serve, and any pause or hold of their updates
+replicas.addresses                             the addresses of a cluster job's ready replicas
 guard.state                                    the guard's baseline of normal behavior
 waiting/…                                      what a replay served, until the labels arrive
 store.lock                                     held by the live writer (local stores only)
@@ -32,6 +33,7 @@ RETIRED = "retired"
 IDENTITY = "store.identity"
 DEFINITION = "model.definition"
 SERVING = "serving.models"
+ADDRESSES = "replicas.addresses"
 LOCK = "store.lock"
 GUARD = "guard.state"
 WAITING = "waiting"
@@ -133,7 +135,7 @@ def is_store_file(name: str) -> bool:
         fencing_token_of(name),
         snapshot_of(name),
     )
-    expected = {IDENTITY, DEFINITION, LOCK, SERVING, GUARD}
+    expected = {IDENTITY, DEFINITION, LOCK, SERVING, GUARD, ADDRESSES}
     if at is not None:
         expected.add(manifest_name(at))
         if shard is not None:

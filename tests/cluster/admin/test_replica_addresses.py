@@ -6,6 +6,7 @@ import pytest
 
 from trilith.base.errors import SpecError, StoreUnavailableError
 from trilith.cluster.admin.replica_addresses import AddressWriter, from_store
+from trilith.ps.store.names import is_store_file
 from trilith.ps.store.opening import open_location
 
 
@@ -19,6 +20,7 @@ def test_a_new_client_finds_the_replicas_that_were_last_ready(tmp_path) -> None:
     assert from_store(tmp_path)() == ("a:8500", "[::1]:8501")
     successor.update(["c:8501"])
     assert from_store(tmp_path)() == ("c:8501",)
+    assert all(is_store_file(info.name) for info in location.list())
 
 
 def test_a_list_is_written_once_and_a_failure_is_retried_and_logged_once(caplog) -> None:
