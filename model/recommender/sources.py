@@ -196,7 +196,7 @@ class Neighbors(CandidateSource):
         )
 
     def most(self, requests: Requests, k: int) -> int:
-        return max(self._limits(requests, k).tolist())
+        return int(max(self._limits(requests, k).tolist()))
 
     def propose(self, requests: Requests, k: int, pool: Pool, pull: Pull) -> tuple[F32, I32, F32]:
         latest = requests.items[:, : self._LATEST_ITEMS]
@@ -227,7 +227,8 @@ class Neighbors(CandidateSource):
         )
         newest: F32 = rows[places[:, 0, 0], :2]
         newest[latest[:, 0] < 0] = 0
-        return sums, causes, newest[:, LIST_TOTAL] / np.maximum(newest[:, LIST_UNIT], 1)
+        evidence: F32 = newest[:, LIST_TOTAL] / np.maximum(newest[:, LIST_UNIT], np.float32(1))
+        return sums, causes, evidence
 
     def describe(
         self, requests: Requests, listed: Listed, proposed: tuple[F32, I32, F32], out: F32
