@@ -343,13 +343,15 @@ class NewestCheckpoint:
             with suppress(NoCheckpointError, CorruptFileError):
                 found = self._catalog.read(newest)
         self._found = found = found or self._catalog.newest_intact()
-        # Keep the newest checkpoint's name in the listing, to notice if the store is replaced.
-        names = [info.name for info in listed]
-        is_newest = found is not None and found.at == newest
-        end = names.index(manifest_name(found.at)) if found is not None and is_newest else 0
-        self._after = names[end - _OVERLAP] if end >= _OVERLAP else after
-        is_settled = is_newest or not (listed or after)
-        self._listed = [info for info in listed if info.name > self._after] if is_settled else None
+        self._listed = None if listed or after else []
+        # A full check may outlast the next commit, and so find a checkpoint that is newer than the listing.
+        is_newest = found and newest and age_order(found.at) >= age_order(newest)
+        if found and is_newest and (name := manifest_name(found.at)) > after:
+            # Keep the newest checkpoint's name in the listing, to notice if the store is replaced.
+            earlier = [info.name for info in listed if info.name < name]
+            after = earlier[-_OVERLAP] if len(earlier) >= _OVERLAP else after
+            self._listed = [info for info in listed if info.name > after]
+        self._after = after
         if not (location := self._catalog.location).is_local:
             self._LAST_POLLS[location] = found, self._after, self._listed
         return found

@@ -326,3 +326,32 @@ def test_a_second_poller_of_a_remote_store_lists_it_once(tmp_path, monkeypatch) 
     monkeypatch.setattr(location, "list", lambda folder: listed.append(folder) or list_all(folder))
     assert NewestCheckpoint(location).poll().at.epoch == 2
     assert listed == ["commits"]
+
+
+def test_polls_become_cheap_although_a_commit_follows_each_listing(tmp_path, monkeypatch) -> None:
+    location, epochs, folders = open_location(str(tmp_path)), iter(range(21, 99)), []
+    put(location, *map(alone, range(1, 21)))
+    poller, list_all = NewestCheckpoint(location), location.list
+
+    def list_after(folder, name):
+        listed = [info for info in list_all(folder) if info.name > name]
+        put(location, alone(next(epochs)))
+        return listed
+
+    monkeypatch.setattr(location, "list_after", list_after)
+    assert poller.poll().at.epoch == 21
+    monkeypatch.setattr(location, "list", lambda folder: folders.append(folder) or list_all(folder))
+    assert [poller.poll().at.epoch for _ in range(3)] == [21, 22, 23]
+    assert folders == []
+
+
+def test_a_poll_follows_a_replaced_store_whose_newest_name_sorts_first(tmp_path) -> None:
+    location = open_location(str(tmp_path))
+    put(location, *map(alone, range(1, 21)))
+    poller = NewestCheckpoint(location)
+    assert poller.poll().at.epoch == 20
+    location.delete([info.name for info in location.list()])
+    put(location, alone(15), alone(2, 2))
+    assert poller.poll().at == Cursor(2, 2)
+    put(location, alone(3, 2))
+    assert poller.poll().at == Cursor(3, 2)
