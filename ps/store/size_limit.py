@@ -41,11 +41,19 @@ def within_copies(
     order = [inventory.manifests[at] for at in newest_first(kept)]
     # The largest model counts, so that an accident that empties the model does not delete its history.
     model_bytes = max(sum(inventory.bases.get(key, 0) for key in _bases(one)) for one in order)
-    most_bytes = max((copies - _GROWTH_COPIES) * model_bytes, LEAST_BYTES)
-    most_bytes += files_of(inventory, pinned).bytes
+    # A model may have outgrown its base snapshots, or have none yet. A block holds each row at most once.
+    blocks = (
+        max((inventory.blocks.get((chain.shard, at), 0) for at in chain.blocks), default=0)
+        for chain in order[0].shards
+    )
+    limit_bytes = max((copies - _GROWTH_COPIES) * max(model_bytes, sum(blocks)), LEAST_BYTES)
+    fixed = {order[0].at, *pinned}
+    # If the newest checkpoint alone exceeds the limit, deleting those that share its files frees nothing.
+    most_bytes = max(
+        limit_bytes + files_of(inventory, pinned).bytes, files_of(inventory, fixed).bytes
+    )
     if files_of(inventory, kept).bytes <= most_bytes:
         return kept
-    fixed = {order[0].at, *pinned}
     history = newest_first(history_of(_cheapest(order)) - fixed)
     while (files := files_of(inventory, [*fixed, *history])).bytes > most_bytes and history:
         ages_us = [order[0].created_us - inventory.manifests[at].created_us for at in history]

@@ -72,3 +72,22 @@ def test_snapshots_do_not_displace_other_checkpoints():
     *_, (_, ages) = prunings(range(60), 1, pinned=[Cursor(epoch, 1) for epoch in range(1, 21)])
     assert ages[-20:] == list(range(40, 60))
     assert len(ages) == 20 + 13
+
+
+def dropped(chains, blocks, bases):
+    """Return the epochs that pruning deletes, given one chain for each epoch and the files' sizes by epoch."""
+    made = [make_manifest(at, [one], created_us=at * 10**6) for at, one in enumerate(chains, 1)]
+    kept = {one.at: one for one in made}
+    files = ({(0, Cursor(at, 1)): size for at, size in one.items()} for one in (blocks, bases))
+    planned = plan(Inventory(*files, kept, kept), KEEP, now_us=made[-1].created_us)
+    return [at.epoch for at in planned.checkpoints]
+
+
+def test_checkpoints_that_share_all_files_with_the_newest_are_kept():
+    chains = [chain(0, None, range(1, end + 1)) for end in range(1, 41)]
+    assert dropped(chains, dict.fromkeys(range(1, 41), GIB), {}) == []
+
+
+def test_a_model_that_has_outgrown_its_base_snapshots_keeps_its_history():
+    chains = [chain(0, 1, []), chain(0, 2, []), chain(0, 2, [3])]
+    assert dropped(chains, {3: GIB}, {1: 1_000, 2: 1_000}) == []
