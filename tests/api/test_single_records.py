@@ -87,6 +87,23 @@ def test_the_fast_path_gives_the_model_of_the_general_path(keys, monkeypatch):
     assert fast.metrics["calibration"] == general.metrics["calibration"]
 
 
+def test_the_fast_path_evicts_the_same_pair_counts_if_event_times_are_equal(monkeypatch):
+    records = [
+        {"user": at if at % 3 else at % 30, "item": at, "ts": BEGIN_S, "click": at % 2}
+        for at in range(500)
+    ]
+
+    def trained():
+        model = model_of("logistic", pairs={"max_rows": 1_000})
+        predict_then_learn(model, records)
+        return model
+
+    fast = trained()
+    assert fast._fitted.single._plain is not None
+    monkeypatch.setattr(PlainRecords, "of", lambda *_: None)
+    assert fast.digest() == trained().digest()
+
+
 @pytest.mark.parametrize("name", SETTINGS)
 @pytest.mark.filterwarnings("ignore:train.passes is ignored")
 def test_single_records_mix_with_tables(name):

@@ -59,8 +59,9 @@ class PlainPairs:
         self._float32: Any = self._logit.data
         weights = steps.dense_weights(STACKING)
         self._stack = _bound(add_terms_to_few, numbers, self._columns, weights, self._logit)
-        fixed = table.arrays, table.layout, table.policies, table.epoch, keys
-        add = compiled_for(add_counts, (*fixed, self._positive, counts.max_rows, 0, table.removed))
+        fixed = table.arrays, table.layout, table.policies
+        varying = table.epoch, keys, self._positive, counts.max_rows, 0, table.removed
+        add = compiled_for(add_counts, (*fixed, *varying))
         self._count, self._max_rows = partial(add, *fixed), counts.max_rows
         self._event_ts_us, self._now_s = -math.inf, 0
         # The regression changes only every few hundred examples, so they are sent to it together.
@@ -107,7 +108,9 @@ class PlainPairs:
                 self._rows.advance_clock(now_s)
                 self._now_s = now_s
         amounts = self._positive if label else self._negative
-        self._count(amounts, self._max_rows, self._now_s, self._removed)
+        self._count(
+            self._rows.epoch, self._keys, amounts, self._max_rows, self._now_s, self._removed
+        )
         self._pending.append((self._numbers.tobytes(), self._core_logit, label))
         if len(self._pending) == self._until_step:
             self.flush()
