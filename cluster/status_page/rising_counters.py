@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 if TYPE_CHECKING:
     from prometheus_client import Metric
+    from prometheus_client.samples import Sample
 
     from trilith.cluster.status_page.snapshot import JobSnapshot
 
@@ -25,21 +26,27 @@ class RisingCounters:
     def __init__(self) -> None:
         self._lock = threading.Lock()
         self._series: dict[tuple[str, ...], _Series] = {}
+        # The families whose restored series have all been read, so that a new series holds only new work.
+        self._complete: set[str] = set()
 
     def of(self, family: Metric, job: JobSnapshot) -> Metric:
         """Replace the values of a counter family, and return it. Other families do not change."""
         if family.type == "counter":
             with self._lock:
                 family.samples = [
-                    one._replace(value=self._read((one.name, *one.labels.values()), one.value, job))
-                    for one in family.samples
+                    one._replace(value=self._read(family.name, one, job)) for one in family.samples
                 ]
+                if job.status.phase != "starting":
+                    self._complete.add(family.name)
         return family
 
-    def _read(self, key: tuple[str, ...], count: float, job: JobSnapshot) -> float:
+    def _read(self, family: str, sample: Sample, job: JobSnapshot) -> float:
+        key, count = (sample.name, *sample.labels.values()), sample.value
         status, last = job.status, self._series.get(key)
         if last is None:
-            exported = 0.0 if job.is_resumed else count
+            # Each shard reports its restored counts at a different time.
+            is_new = family in self._complete and "shard" not in sample.labels
+            exported = 0.0 if job.is_resumed and not is_new else count
         elif count == 0 < last.count:
             return last.exported  # the process is being restored
         elif last.generation is None or (last.count and last.generation != status.generation):

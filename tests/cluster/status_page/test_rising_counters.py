@@ -34,3 +34,14 @@ def test_counters_rise_only_by_new_work(is_resumed, readings, exported):
         names = ("training_examples", "training_late", "shard_pushes")
         found.append({samples[f"trilith_{name}"][0].value for name in names})
     assert found == [{value} for value in exported]
+
+
+def test_a_resumed_job_counts_the_first_records_of_a_new_reason():
+    first = half_an_hour()[0]
+    metrics = JobMetrics(lambda: job)
+    for state, quarantined in (("starting", {}), (T, {"old": 900}), (T, {"old": 902, "new": 500})):
+        status = replace(first.status, state=state, quarantined=quarantined)
+        job = replace(first, status=status, is_resumed=True)
+        samples = {one.name: one.samples for one in metrics.collect()}
+    found = {one.labels["reason"]: one.value for one in samples["trilith_training_quarantined"]}
+    assert found == {"old": 2, "new": 500}
