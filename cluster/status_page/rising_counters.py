@@ -15,7 +15,7 @@ if TYPE_CHECKING:
 class _Series(NamedTuple):
     """The last reading of a count, and the exported value. `generation` is None if it was not restored yet."""
 
-    count: float
+    reading: float
     exported: float
     generation: int | None
 
@@ -47,12 +47,12 @@ class RisingCounters:
             # Each shard reports its restored counts at a different time.
             is_new = family in self._complete and "shard" not in sample.labels
             exported = 0.0 if job.is_resumed and not is_new else count
-        elif count == 0 < last.count:
+        elif count == 0 < last.reading:
             return last.exported  # the process is being restored
-        elif last.generation is None or (last.count and last.generation != status.generation):
+        elif last.generation is None or (last.reading and last.generation != status.generation):
             exported = last.exported  # a restore can also move a count forward
         else:
-            exported = last.exported + max(count - last.count, 0)
+            exported = last.exported + max(count - last.reading, 0)
         is_restoring = job.is_resumed and status.phase == "starting"
         generation = None if is_restoring else status.generation
         self._series[key] = _Series(count, exported, generation)
