@@ -242,11 +242,7 @@ class Joiner:
     @property
     def oldest_us(self) -> int:
         """The event time before which impressions are no longer remembered for duplicate detection."""
-        return self._ended_us - self.spec.remember_us
-
-    @property
-    def _ended_us(self) -> int:
-        return max(self._ended_before_us, self.watermark_us - self.spec.close_us)
+        return self.watermark_us - self.spec.close_us - self.spec.remember_us
 
     def _read(self, records: pa.RecordBatch) -> list[tuple[pa.RecordBatch, U64, I64]]:
         """Return the usable impressions with their keys and times, and hold those that await a report."""
@@ -286,9 +282,10 @@ class Joiner:
         """Add impressions to the join table. Return the new ones with their entries, if there are any."""
         usable = np.ones(len(keys), np.bool_)
         self.counts.impressions += len(keys)
-        ended = np.flatnonzero(shown_us <= self._ended_us)
+        ended_us = max(self._ended_before_us, self.watermark_us - self.spec.close_us)
+        ended = np.flatnonzero(shown_us <= ended_us)
         if len(ended):
-            too_late = shown_us[ended] <= self.oldest_us
+            too_late = shown_us[ended] <= ended_us - self.spec.remember_us
             known = ~too_late & self._written.contains(keys[ended, 0], shown_us[ended])
             self.counts.too_late += int(np.count_nonzero(too_late))
             self.counts.duplicates += int(np.count_nonzero(known))

@@ -154,7 +154,7 @@ class JoinerProcess(Closing):
             self._outputs.close()
             self._store.close()
             raise
-        self._changes, self._has_joined = Changes(), False
+        self._changes = Changes()
         self._warn_at = {name: getattr(self.counts, name) + 1 for name in _WARNINGS}
         self._unsaved = self._unwritten_bytes = 0
         # The records that were read but not joined yet, by stream. A stream's batches have one schema.
@@ -252,7 +252,6 @@ class JoinerProcess(Closing):
             records.get(IMPRESSIONS), records.get(ACTIONS), watermark_us, self._inputs.latest_us
         )
         self._changes.add(joined)
-        self._has_joined = True
         if joined.examples is not None:
             self._unwritten_bytes += joined.examples.nbytes
         for name, message in _WARNINGS.items():
@@ -277,8 +276,8 @@ class JoinerProcess(Closing):
         """Save the joiner's state and write the finished examples. After an error, only close() works."""
         if self._gathered:
             self._join(self._inputs.watermark_us())
-        elif not self._has_joined:
-            # The commit marks the examples that new settings make overdue as written.
+        elif self._joiner.is_reloading:
+            # The first commit marks the examples that new settings make overdue as written.
             self._join(BEFORE_ALL)
         changes, joiner = self._changes, self._joiner
         examples = concatenated(changes.examples) if changes.examples else None

@@ -16,7 +16,7 @@ from trilith.ingest.joiner import reloading, segments, store
 from trilith.ingest.joiner.joiner import Joiner
 from trilith.ingest.joiner.process import restored, with_era
 from trilith.ingest.joiner.records import AFTER_ALL, BEFORE_ALL
-from trilith.ingest.joiner.spec import JoinSpec, LabelSpec
+from trilith.ingest.joiner.spec import PLANNED, JoinSpec, LabelSpec
 from trilith.ingest.joiner.store import Changes, JoinState, JoinStore
 
 LABELS = (LabelSpec("click", "click", 60), LabelSpec("buy", "buy", 200))
@@ -184,6 +184,28 @@ def test_new_settings_and_reused_keys_lose_and_double_no_impression(tmp_path, rn
     assert durable.joiner.waiting == 0
 
 
+@pytest.mark.parametrize("seed", SEEDS[3:4] + SEEDS[8:24])
+def test_restarts_change_no_count_only_record_and_no_reported_example(tmp_path, rng, seed):
+    spec = replace(SPECS[seed % 4], tallied=frozenset({"request_id", "item"}))
+    steady, steps = Joiner(spec), traffic(rng)
+    for rows, _ in steps:
+        for row in [one for one in rows if "action" not in one and one["request_id"][-1] < "3"]:
+            rows[rows.index(row)] = row | {PLANNED: row["item"]}
+            rows.append(report(row["request_id"], [0, 1]) | {"event_ts_us": row["event_ts_us"]})
+    columns, kinds = ("tally", "request_id", "item", "corrects", "click", "buy"), set()
+    with closing(Durable(tmp_path, spec)) as durable:
+        while steady.watermark_us < AFTER_ALL:
+            rows, watermark_us = steps.pop(0) if steps else ([], AFTER_ALL)
+            if rng.random() < 0.3:
+                durable.restart(spec)
+            found = written(durable.step(rows, watermark_us), *columns)
+            expected = step(steady, rows, min(durable.joiner.watermark_us + 1, AFTER_ALL))
+            assert Counter(found) == Counter(written(expected, *columns))
+            kinds.update(one[0] for one in found)
+    assert kinds == {"not", "shown", "acted"}
+    assert steady.counts.candidates > 0
+
+
 def test_a_restart_joins_new_records_before_it_has_reloaded_the_old(tmp_path, monkeypatch):
     monkeypatch.setattr(segments, "SEGMENT_ROWS", 1)
     monkeypatch.setattr(reloading, "ROWS_PER_STEP", 1)
@@ -225,6 +247,18 @@ def test_earlier_settings_do_not_apply_after_all_their_segments_are_deleted(tmp_
             durable.step(rows, 1_000)
         durable.restart(SPECS[0])
         assert outcomes(durable.step([], AFTER_ALL)) == [("b", 0, "example")]
+
+
+def test_a_late_impression_that_a_release_accepted_under_longer_windows_is_kept(tmp_path):
+    with closing(Durable(tmp_path, SPECS[1])) as durable:
+        durable.step([], 1_000)
+        durable.restart(SPECS[0])
+        durable.joiner._ended_before_us = BEFORE_ALL  # releases applied only the current windows
+        durable.step([record("a", 850, item=0)], 1_000)
+        durable.restart(SPECS[0])
+        durable.step([], 1_000)
+        durable.restart(SPECS[0])
+        assert outcomes(durable.step([], AFTER_ALL)) == [("a", 0, "example")]
 
 
 def test_an_action_that_the_first_example_missed_is_late_if_its_time_matters():
