@@ -128,12 +128,11 @@ def read_query(request: pb.PredictRequest, rules: QueryRules, now_us: int) -> Qu
 
 
 def with_fields(query: Query, fields: Iterable[str]) -> Query:
-    """Return the query with a missing value for each of these fields that it lacks."""
+    """Return the query with each of these fields exactly once. A field that it lacks gets a missing value."""
     context: dict[str, Any] = dict.fromkeys(fields, pa.nulls(1))
-    context = {
-        name: one for name, one in context.items() if name not in query.candidates.schema.names
-    }
     context.update(zip(query.context.schema.names, query.context.columns, strict=True))
+    for name in query.candidates.schema.names:
+        context.pop(name, None)  # a recommender leaves a missing item in the context
     return replace(query, context=_batch(context))
 
 

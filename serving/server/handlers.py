@@ -5,7 +5,6 @@ from __future__ import annotations
 import logging
 import threading
 import uuid
-from contextlib import suppress
 from dataclasses import replace
 from typing import TYPE_CHECKING, TypeVar, TypeVarTuple
 
@@ -120,6 +119,7 @@ class ModelHandlers:
         self._served = repr(predictor.name)
         # The other served models that fill in features which this model lacks.
         self._others: list[ModelHandlers] = []
+        self._has_warned = False
         self._answers: Counter | None = None  # not counted while there is only one model
         # An explanation takes as long as dozens of predictions, so it has a separate lock.
         self._explaining = threading.Lock()
@@ -162,21 +162,28 @@ class ModelHandlers:
         self._answers = self._metrics.answers.labels(self.name) if len(models) > 1 else None
         logged, others = self._filled_in(), []
         for one in models:
-            is_sourced = one.recommender is not None and one.recommender.is_sourced
-            if not is_sourced and not (names := one._filled_in()) <= logged:  # noqa: SLF001
+            if not (names := one._filled_in()) <= logged:  # noqa: SLF001
                 logged |= names
                 others.append(one)
         self._others = others
 
     def _filled_in(self) -> set[str]:
+        """Return the names of the stateful features that this model logs. A recommender logs none."""
+        if self.recommender is not None and self.recommender.is_sourced:
+            return set()
         return {one.name for own in self._predictor.spec.enrichers for one in own.features}
 
     def _features_of_others(self, query: Query | WireRequest) -> Iterator[ServedFeatures]:
         """Yield the features that other models would have filled in, because they train on the impressions too."""
         for one in self._others:
-            # Another model's fault must not fail the request. That model then trains on missing values.
-            with suppress(ServingError):
+            try:
                 batch = one._batch_of(query)  # noqa: SLF001
+            except Exception as error:  # noqa: BLE001  # another model's fault must not fail the request
+                if not self._has_warned:
+                    message = "some impressions lack the stateful features of model %s: %s"
+                    logger.warning(message, one.name, error)
+                self._has_warned = True
+            else:
                 yield ServedFeatures(one._predictor.spec, batch.columns, batch.dense)  # noqa: SLF001
 
     def _batch_of(self, query: Query | WireRequest) -> Batch:

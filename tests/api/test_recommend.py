@@ -49,10 +49,10 @@ def log():
     ]
 
 
-def trained(kind):
+def trained(kind, history=READ):
     if kind == "recommender":
         return trilith.Model(kind, time="ts").fit([one for one in log() if one["click"]])
-    keys = {"features": ["user", "item", READ], "serve": {"recommend": {"item": "item"}}}
+    keys = {"features": ["user", "item", history], "serve": {"recommend": {"item": "item"}}}
     return trilith.Model(kind, label="click", time="ts", **keys).fit(log())
 
 
@@ -237,8 +237,8 @@ def test_wrong_calls_are_told_what_to_change():
             call()
 
 
-def stored_predictor(kind, folder):
-    trained(kind).save(folder)
+def stored_predictor(kind, folder, history=READ):
+    trained(kind, history).save(folder)
     predictor = stored(folder / "job.yaml").predictor(SystemClock())
     predictor.name = kind
     return predictor
@@ -267,3 +267,22 @@ def test_a_recommender_takes_no_predict_requests_from_the_jobs_own_model(tmp_pat
         with PredictClient(server.target, timeout_s=60.0) as client:
             assert client.predict({"read": [1]}, [{"item": 3}]).model == "fm"
             assert client.recommend({"read": [1]}).model == "recommender"
+
+
+def test_a_recommenders_impressions_have_another_models_features_of_the_shown_items(tmp_path):
+    readers, written = READ | {"of": "user", "by": "item"}, []
+    sink = ImpressionSink(ImpressionSettings(item="item"), written.append)
+    own = stored_predictor("recommender", tmp_path / "own")
+    with (
+        PredictServer(own, SystemClock(), impressions=sink) as server,
+        PredictClient(server.target, timeout_s=60.0) as client,
+    ):
+        other = server.prepare(stored_predictor("fm", tmp_path / "other", readers))
+        server.serve([other], TrafficSplit("recommender"))
+        items = client.recommend({"user": "ada"}, 3).items
+        client.predict({"user": "ada"}, [{"item": item} for item in items], model="fm")
+    logged = {"recommender": {}, "fm": {}}
+    for row in (row for batch in written for row in batch.to_pylist()):
+        logged[row["model_name"]][row["item"]] = row["read as served"]
+    assert [*map(len, logged["fm"].values())] == [3, 3, 3]
+    assert logged["recommender"] == logged["fm"]

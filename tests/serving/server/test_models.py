@@ -218,6 +218,21 @@ def test_impressions_have_the_statistics_of_every_model(world: World, key, more)
     assert [[row.get(name) for name in names] for row in rows] == [[no_views] * len(names)] * 2
 
 
+def test_a_fault_in_another_models_statistics_fails_no_request(world: World, caplog) -> None:
+    live, challenger = counting(world, MODEL, "item"), counting(world, CANDIDATE, "user")
+    written: list[pa.RecordBatch] = []
+    sink = ImpressionSink(ImpressionSettings(top=1), written.append)
+    with (
+        PredictServer(live, world.clock, impressions=sink) as server,
+        PredictClient(server.target, timeout_s=DEADLINE_S) as client,
+    ):
+        server.serve([server.prepare(challenger)], TrafficSplit(MODEL))
+        challenger.pull = lambda _: {}
+        assert [client.predict({"user_id": 3}, TWO).model for _ in range(2)] == [MODEL] * 2
+    assert sum(map(len, written)) == 2
+    assert sum(f"features of model {CANDIDATE}" in one for one in caplog.messages) == 1
+
+
 def requesting(ask: Callable[[int], Any], done: threading.Event, errors: list[Exception]) -> None:
     number = 0
     while not done.is_set():
