@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from typing import TYPE_CHECKING
 
 from trilith.cluster.coordinator.reports import CATCHING_UP, Problem
@@ -44,23 +45,22 @@ def of_learning(job: JobSnapshot) -> Iterator[Problem]:
 
 def _of_impressions(job: JobSnapshot) -> Iterator[Problem]:
     served = sum_counts(one.counts.requests for one in job.replicas)
-    is_current = bool(job.lately.dropped_impressions)
-    total = served.written_impressions + sum(served.dropped_impressions.values())
-    yield from _dropped("Replicas have", served.dropped_impressions, total, is_current=is_current)
+    lost, lately = served.dropped_impressions, job.lately.dropped_impressions
+    total = served.written_impressions + sum(lost.values())
+    yield from _dropped("Replicas have", lost, total, lately)
     if (joined := job.joined) is not None:
         counts = {"too late": joined.too_late, "unusable": joined.unusable_impressions}
-        yield from _dropped("The joiner has", counts, joined.impressions, is_current=False)
+        yield from _dropped("The joiner has", counts, joined.impressions, {})
 
 
 def _dropped(
-    subject: str, counts: Mapping[str, int], total: int, *, is_current: bool
+    subject: str, counts: Mapping[str, int], total: int, lately: Mapping[str, int]
 ) -> Iterator[Problem]:
-    reasons = sorted(filter(counts.__getitem__, counts), key=counts.__getitem__, reverse=True)
-    lost = sum(counts.values())
-    if reasons and (is_current or lost > _LOST_SHARE * total):
-        listed = ", ".join(f"{reason}: {counts[reason]:,}" for reason in reasons)
+    if (lost := sum(counts.values())) > (0 if lately else _LOST_SHARE * total):
+        listed = ", ".join(f"{reason}: {n:,}" for reason, n in Counter(counts).most_common() if n)
         text = f"{subject} dropped {lost:,} of {total:,} impressions ({listed})"
-        yield Problem("bad" if is_current else "warning", text, _REMEDIES[reasons[0]], "loop")
+        [(reason, _)] = Counter(lately or counts).most_common(1)
+        yield Problem("bad" if lately else "warning", text, _REMEDIES[reason], "loop")
 
 
 def stalls(

@@ -35,6 +35,12 @@ def test_drops_are_reported_while_they_happen_or_are_a_notable_share(written, is
         assert one.advice.startswith("free space")
 
 
+def test_the_advice_is_for_the_reason_of_the_current_drops():
+    total = counts(10, {"queue full": 9, "write failed": 1})
+    [found] = problems_of(job_with(total, counts(0, {"write failed": 1})))
+    assert found.advice.startswith("free space")
+
+
 def test_the_joiners_drops_are_reported_but_not_its_duplicates():
     [found] = problems_of(replace(WELL, joined=JoinCounts(100, duplicates=50, too_late=2)))
     assert found.text == "The joiner has dropped 2 of 100 impressions (too late: 2)"
