@@ -176,6 +176,8 @@ class Coordinator:
         )
         self.holds = Holds(self.job, self.models, self.checkpoints)
         self.operations = Operations(clock, notify)
+        # The checkpoint that the latest rollback committed.
+        self.rolled_back: Manifest | None = None
         self._is_new, self._is_successor = recovery.is_new, successor
         self._heartbeats = Heartbeats(self.job, self.supervisor, self.checkpoints, self.models)
         self._threads: list[threading.Thread] = []

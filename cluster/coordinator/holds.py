@@ -60,6 +60,8 @@ class Holds:
     def restore(self, *, is_successor: bool) -> None:
         """Restore the saved state, before any replica reports. Raises StoreUnavailableError."""
         job, state, held = self._job, self._job.publishing, self._models.load().held
+        if job.plan.store is not None:  # a failing store can delay the snapshot
+            self._store.maintenance.protect(lambda: [state.checkpoint])
         if held is None:
             return
         at = held.checkpoint if held.checkpoint and self._is_servable(held.checkpoint) else None
@@ -141,10 +143,10 @@ class Holds:
                 if job.clock.monotonic_s() - began_s < _PROMPT_S:
                     self._checkpoints.commit()
             newest = job.store.newest
-        with self._changing:
-            is_due = state.is_paused and state.since_us == since_us and state.checkpoint is None
-            if is_due and newest is not None and newest.holds_all_shards:
-                state.pinned = newest.at
+            with self._changing:
+                is_due = state.is_paused and state.since_us == since_us and state.checkpoint is None
+                if is_due and newest is not None and newest.holds_all_shards:
+                    state.pinned = newest.at
         job.fleet.nudge()
 
     def _save(self) -> bool:
@@ -156,8 +158,11 @@ class Holds:
 
         A crash between steps leaves only extra snapshots, which the next coordinator deletes.
         """
-        state, number = self._job.publishing, self._changes
-        followed = [one for name in self._models.names if (one := self._models.followed(name))]
+        state, number, names = self._job.publishing, self._changes, self._models.names
+        if self._job.fleet.replicas:  # otherwise, `names` lacks the stored models
+            with self._changing:
+                state.others = {name: at for name, at in state.others.items() if name in names}
+        followed = [one for name in names if (one := self._models.followed(name))]
         self._stores |= {one.store for one in followed}
         at, hold = state.checkpoint, state.hold
         if not state.is_paused and hold is not None and hold.checkpoint == at:
@@ -212,8 +217,7 @@ class Holds:
         with self._changing:
             if number != self._changes:
                 return
-            others = {name: at for name, at in state.others.items() if name in self._models.names}
-            state.others = {**others, model.name: usable[-1].at}
+            state.others = {**state.others, model.name: usable[-1].at}
         self._job.fleet.nudge()
         self._pin(catalog, usable[-1].at)
 

@@ -66,6 +66,21 @@ def skips_from(plan: Plan, store: CheckpointStore, target: Manifest, skips: Skip
     return union(target.skips, skips)
 
 
+def skips_since(store: CheckpointStore, good: Manifest, present: Manifest) -> Skips:
+    """Return the ranges to skip after a rollback to `good` that drops all records up to `present`.
+
+    They start at the shard that is furthest, and include the ranges that `present` skips beyond that.
+    """
+    good = replace(good, positions=with_retired(store.location, good.positions))
+    ends = with_retired(store.location, present.positions)
+    read = union({name: ((0, end),) for name, end in ends.items() if end}, present.skips)
+    names = [name for name in read if name in ends or name == EVENT_TIME]
+    return difference(
+        {name: read[name] for name in names},
+        {name: ((0, _position(good, name)),) for name in names},
+    )
+
+
 def _partition(name: str, known: Sequence[str]) -> str:
     """Resolve a partition or file name to a partition. Raises SpecError."""
     if name in known:

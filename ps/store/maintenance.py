@@ -28,7 +28,7 @@ from trilith.ps.store.tasks import StoreTask, run_in_place
 from trilith.ps.stream import oldest
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
+    from collections.abc import Callable, Iterable, Iterator
 
     from trilith.base.clock import Clock
     from trilith.ps.block.block import Cursor
@@ -167,7 +167,7 @@ class Maintenance:
         self._due = threading.Event()
         self._lock = threading.Lock()
         self._pinning = threading.Lock()
-        self._pins: list[Cursor] = []
+        self._pins: list[Callable[[], Iterable[Cursor | None]]] = []
         self._deleting: tuple[Cursor, ...] = ()
         self._last: Manifest | None = None
         self._checkpoints_since_prune = 0
@@ -215,29 +215,43 @@ class Maintenance:
         finally:
             self._lock.release()
 
+    def protect(self, needed: Callable[[], Iterable[Cursor | None]]) -> None:
+        """Keep the checkpoints that `needed` returns at each pruning. It must not block."""
+        with self._pinning:
+            self._pins.append(needed)
+
     @contextmanager
     def pinned(self, at: Cursor) -> Iterator[None]:
         """Keep a checkpoint within a context, even from a running pruning. Raises NoCheckpointError.
 
         An earlier pruning may have deleted the checkpoint, so check it within the context.
         """
+
+        def needed() -> list[Cursor]:
+            return [at]
+
         with self._pinning:
             if at in self._deleting:
                 raise NoCheckpointError(
                     f"checkpoint {at.epoch} of store {self._location.url} is being pruned; choose "
                     "another checkpoint (see ps-admin list)"
                 )
-            self._pins.append(at)
+            self._pins.append(needed)
         try:
             yield
         finally:
             with self._pinning:
-                self._pins.remove(at)
+                self._pins.remove(needed)
+
+    def _needed(self) -> set[Cursor]:
+        found = [at for needed in tuple(self._pins) for at in needed()]
+        return {at for at in (*found, None if self._last else self._restored) if at is not None}
 
     def _unpinned(self, planned: tuple[Cursor, ...]) -> tuple[Cursor, ...]:
         """Return the checkpoints that pruning may delete. They can no longer be pinned."""
         with self._pinning:
-            self._deleting = tuple(at for at in planned if at not in self._pins)
+            needed = self._needed()
+            self._deleting = tuple(at for at in planned if at not in needed)
             return self._deleting
 
     @contextmanager
@@ -412,13 +426,12 @@ class Maintenance:
             # A fenced writer does not know what its successor needs.
             self._writer.check()
             self._checkpoints_since_prune = 0
-        restored = self._restored if self._last is None else None
         try:
             found = prune(
                 catalog,
                 self._policy.keep,
                 now_us=self._clock.now_us(),
-                pinned=() if restored is None else (restored,),
+                pinned=self._needed(),
                 chains=self._writer.chains,
                 writing_since=self._writing_since,
                 ages=self._ages,

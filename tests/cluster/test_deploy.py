@@ -225,6 +225,16 @@ def test_who_waits_serves_the_last_good_weights_while_the_guard_holds(start, tmp
         until(lambda: responded() == good)
         delete_snapshot(open_location(store.url), LAST_GOOD)
         until(lambda: responded() > good)
+        run.target.pause("publishing")
+        paused = run.coordinator.job.publishing.checkpoint.epoch
+        learn(150)
+        until(lambda: run.target.status().replicas[0].epochs[0] <= paused)
+        process.end(signal.SIGINT)
+        process, web = waiting(start, job)
+        assert epoch_of(web) <= paused
+        before = responded()
+        run.target.resume("publishing")
+        until(lambda: responded() > before)
         process.end(signal.SIGINT)
 
 

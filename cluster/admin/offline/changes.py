@@ -12,7 +12,7 @@ from trilith.cluster.coordinator.reports import PruneReport, ReshardReport
 from trilith.ps.block.block import Cursor
 from trilith.ps.store.catalog import CheckpointCatalog
 from trilith.ps.store.inventory import names_of
-from trilith.ps.store.lease import acquire_lease
+from trilith.ps.store.lease import acquire_lease, current_holder
 from trilith.ps.store.lease_record import LeaseHolder
 from trilith.ps.store.manifest import encode_manifest
 from trilith.ps.store.names import BASES, BLOCKS, IDENTITY, LEASES, LOCK, RETIRED, manifest_name
@@ -69,6 +69,8 @@ def prune(location: Location, limits: KeepSection, *, dry_run: bool, clock: Cloc
             try:
                 lease.enter_context(store_lease(location, "prune", above=above))
             except StoreUnavailableError:
+                if current_holder(location, clock.now_us()) is not None:
+                    raise  # a running job may need any checkpoint
                 # A full disk has no room for the lease. Deleting a manifest damages no other checkpoint.
                 planned = prune_store(catalog, limits, now_us=clock.now_us(), dry_run=True)
                 first = planned.checkpoints[:_MANIFESTS_PER_LEASE]

@@ -25,7 +25,7 @@ from dataclasses import replace
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING
 
-from trilith.base.errors import FileMissingError, NoCheckpointError, PsError
+from trilith.base.errors import FileMissingError, NoCheckpointError, PsError, fault_of
 from trilith.cluster.coordinator.barrier import paused_workers
 from trilith.cluster.coordinator.context import Hold
 from trilith.cluster.coordinator.members import HEARD_WITHIN_S
@@ -34,10 +34,11 @@ from trilith.cluster.coordinator.operations.snapshot import PAUSE_WORKERS_S, com
 from trilith.cluster.coordinator.operations.webhook import Webhook
 from trilith.cluster.coordinator.pace import beat_s, review_s
 from trilith.cluster.coordinator.reports import GuardStatus, first_reasons
+from trilith.cluster.coordinator.skip_ranges import skips_since
 from trilith.ingest.errors import WorkerError
 from trilith.ps.store.names import GUARD, LAST_GOOD
-from trilith.ps.store.retired import with_retired
 from trilith.ps.store.snapshots import delete_snapshot
+from trilith.ps.stream import EVENT_TIME
 from trilith.worker.errors import GuardError
 from trilith.worker.guard.guard import Guard, encode_guard, restore_guard
 from trilith.worker.guard.observation import ObservedColumns
@@ -46,10 +47,8 @@ from trilith.worker.guard.windows import GuardWindows
 if TYPE_CHECKING:
     from collections.abc import Hashable
 
-    from trilith.cluster.coordinator.checkpoint_store import CheckpointStore
     from trilith.cluster.coordinator.coordinator import Coordinator
     from trilith.ps.block.block import Cursor
-    from trilith.ps.store.manifest import Skips
     from trilith.worker.guard.observation import Observation
     from trilith.worker.guard.settings import GuardSection
     from trilith.worker.heartbeat import WorkerHeartbeat
@@ -61,6 +60,8 @@ _SILENT_S = 2.0
 # The minimum time between two saves of the baseline.
 _SAVE_S = 60.0
 _CLOSE_S = 5.0
+# How many checkpoints may wait for their windows to be judged. Pruning keeps them.
+_MOST_LATER = 4
 
 
 class PublishingGuard:
@@ -87,7 +88,8 @@ class PublishingGuard:
         self._has_gone_back = False
         self._polled_s = self._job.clock.monotonic_s()
         self._saved_s: float | None = None
-        self._reported: str | None = None
+        self._reported: set[str] = set()
+        self._rolled_back = coordinator.rolled_back
         self._restore()
 
     def status(self) -> GuardStatus:
@@ -105,9 +107,8 @@ class PublishingGuard:
                 self.step()
             except (PsError, WorkerError) as error:
                 is_over = job.lifecycle.stopped.is_set() or job.lifecycle.stop_if_replaced(error)
-                if not is_over and str(error) != self._reported:
-                    self._reported = str(error)
-                    job.notify(f"guard: {error}")
+                if not is_over:
+                    self._warn(str(error))
         if self._webhook is not None:
             self._webhook.close(_CLOSE_S)
 
@@ -179,13 +180,23 @@ class PublishingGuard:
         return live
 
     def _record_checkpoint(self) -> None:
-        newest = self._job.store.newest
+        newest, is_held = self._job.store.newest, self._job.publishing.hold is not None
+        rolled_back = self._coordinator.rolled_back
+        if rolled_back is not None and rolled_back is not self._rolled_back:
+            # The earlier checkpoints may have trained on the data that the rollback removed.
+            self._rolled_back, self._good = rolled_back, self._good if is_held else rolled_back.at
+            self._later.clear()
+            return
         if newest is None or not newest.holds_all_shards:
             return
         window = self._windows.number_at(newest.event_ts_us)
-        if self._later and self._later[-1][0] == window:
-            self._later.pop()
+        is_same_window = bool(self._later) and self._later[-1][0] == window
         self._later.append((window, newest.at))
+        if is_same_window:
+            del self._later[-2]
+        elif len(self._later) > _MOST_LATER:
+            # If windows close late, the oldest checkpoint is the next good one, unless the data is bad.
+            del self._later[0 if is_held else 1]
 
     def _record_good(self, number: int) -> None:
         """Mark the newest checkpoint from before time window `number` as the last known good checkpoint."""
@@ -219,7 +230,7 @@ class PublishingGuard:
             if (good := self._revert()) is not None:  # 2
                 where = f"replicas revert to the checkpoint of epoch {good.epoch}"
         except PsError as error:
-            job.notify(f"guard: cannot snapshot the last good checkpoint: {error}")
+            self._warn(str(error), "cannot snapshot the last good checkpoint: ")
         self._save(at_once=True)
         self._report("held", f"publishing is held, {where}: {first_reasons(reasons)}")  # 3
 
@@ -228,24 +239,21 @@ class PublishingGuard:
         state, hold = self._job.publishing, self._job.publishing.hold
         if hold is None or hold.checkpoint is not None or self._good is None:
             return None
-        self._good = self._pin(self._job.store.checkpoints("the guard"), self._good)
+        store = self._job.store.checkpoints("the guard")
+        self._unpin()
+        kept = pin(store, LAST_GOOD, self._good.epoch, self._job.clock)
+        self._good = store.manifest_of(kept.epoch).at
         self._coordinator.holds.set_hold(replace(hold, checkpoint=self._good))
         return state.checkpoint
 
-    def _pin(self, store: CheckpointStore, good: Cursor) -> Cursor:
-        with suppress(NoCheckpointError), store.reading() as catalog:
-            delete_snapshot(catalog.location, LAST_GOOD)
-        kept = pin(store, LAST_GOOD, good.epoch, self._job.clock)
-        return store.manifest_of(kept.epoch).at
+    def _unpin(self) -> None:
+        with suppress(NoCheckpointError):
+            delete_snapshot(self._job.store.checkpoints("the guard").location, LAST_GOOD)
 
     def _release(self, why: str) -> None:
         job = self._job
         if job.publishing.hold is not None and job.publishing.hold.checkpoint is not None:
-            with (
-                suppress(NoCheckpointError),
-                job.store.checkpoints("the guard").reading() as catalog,
-            ):
-                delete_snapshot(catalog.location, LAST_GOOD)
+            self._unpin()
         self._coordinator.holds.set_hold(None)
         what = "stays paused, but the hold ends" if job.publishing.is_paused else "resumes"
         self._report("released", f"publishing {what}: {why}")
@@ -258,23 +266,26 @@ class PublishingGuard:
             paused_workers(job, "the guard's rollback", PAUSE_WORKERS_S),
         ):
             store = job.store.checkpoints("the guard")
-            begins = with_retired(store.location, store.manifest_of(good.epoch).positions)
-            present = commit_present(coordinator)
-            skips: Skips = {
-                partition: ((begins.get(partition, 0), end),)
-                for partition, end in with_retired(store.location, present.positions).items()
-                if end > begins.get(partition, 0)
-            }
+            target, present = store.manifest_of(good.epoch), commit_present(coordinator)
+            skips = skips_since(store, target, present)
             report = roll_back(coordinator, good.epoch, skips)
-        skipped = sum(end - begin for ranges in skips.values() for begin, end in ranges)
+        skipped = sum(
+            end - begin for one in skips.keys() - {EVENT_TIME} for begin, end in skips[one]
+        )
         self._report(
             "rolled_back",
-            f"rolled back from epoch {report.from_epoch} to {good.epoch}, skipping the {skipped:,} "
-            "records since; replicas follow after the next good window",
+            f"rolled back from epoch {report.from_epoch} to {good.epoch}, skipping {skipped:,} "
+            "records; replicas follow after the next good window",
         )
         self._later.clear()
         # The current window was only partly observed.
         self._windows.begin_at(1 + self._windows.number_at(present.event_ts_us))
+
+    def _warn(self, error: str, context: str = "") -> None:
+        """Log a fault once, until the baseline can be saved again."""
+        if fault_of(error) not in self._reported:
+            self._reported.add(fault_of(error))
+            self._job.notify(f"guard: {context}{error}")
 
     def _report(self, event: str, message: str) -> None:
         job, hold = self._job, self._job.publishing.hold
@@ -297,7 +308,9 @@ class PublishingGuard:
         job = self._job
         if job.plan.store is None:
             return
-        with job.store.checkpoints("the guard").reading() as catalog:
+        store = job.store.checkpoints("the guard")
+        store.maintenance.protect(lambda: [*(at for _, at in tuple(self._later)), self._good])
+        with store.reading() as catalog:
             location, held = catalog.location, catalog.survey().pins.get(LAST_GOOD)
         with suppress(FileMissingError):
             try:
@@ -324,9 +337,9 @@ class PublishingGuard:
             return
         self._saved_s = now_s
         try:
-            with job.store.checkpoints("the guard").reading() as catalog:
-                location = catalog.location
-            with location.writer(GUARD) as file:
+            with job.store.checkpoints("the guard").location.writer(GUARD) as file:
                 file.write(encode_guard(self._guard))
         except PsError as error:
-            job.notify(f"guard: cannot save the baseline: {error}")
+            self._warn(str(error), "cannot save the baseline: ")
+        else:
+            self._reported.clear()

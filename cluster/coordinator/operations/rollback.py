@@ -140,6 +140,7 @@ def _roll_back(
         manifest, generation, went = switch_to(
             coordinator, target, present, left_out, stage, requested
         )
+        coordinator.rolled_back = manifest
     job.lifecycle.woken.set()
     job.fleet.nudge()
     left_s = coordinator.leadership.countdown(LOAD_S)

@@ -62,7 +62,7 @@ if TYPE_CHECKING:
 
 _Run = TypeVar("_Run")
 
-# How often to check the lease, and for new checkpoints.
+# How often to check a local lease, and for new checkpoints. A remote lease is checked with the latter.
 _LEASE_S, _CHECKPOINT_S = 0.2, 1.0
 # The previous process frees its ports shortly after its lease.
 _PORTS_S = 15.0
@@ -140,7 +140,7 @@ class WaitingProcess:
                 if not self.replicas:
                     raise
                 self._report("lease", f"{error}; serving the weights already loaded")
-            stop.wait(_LEASE_S)
+            stop.wait(_LEASE_S if self._location.is_local else _CHECKPOINT_S)
         return None
 
     def hand_over(
@@ -215,7 +215,7 @@ class WaitingProcess:
         try:
             if not self._heeds_hold():
                 self._load(newest)
-        except (CorruptFileError, FileMissingError) as error:
+        except (CorruptFileError, FileMissingError, NoCheckpointError) as error:
             # The lease holder will write a new checkpoint or fall back to an older one.
             self._report("weights", f"{error}; nothing is served until there is another checkpoint")
             stop_together(self.replicas)

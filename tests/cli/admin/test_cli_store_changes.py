@@ -11,7 +11,9 @@ import pytest
 from tests.cli.admin.commands import run
 from tests.cluster.admin.stores import make_store
 from tests.ps.store.models import pulled, rows_of, specs
+from trilith.base.clock import SystemClock
 from trilith.base.errors import StoreUnavailableError
+from trilith.cluster.admin.offline import changes
 from trilith.ps.block.block import Cursor
 from trilith.ps.store.catalog import CheckpointCatalog
 from trilith.ps.store.local import LocalLocation
@@ -19,6 +21,7 @@ from trilith.ps.store.location import UNFINISHED
 from trilith.ps.store.names import block_name
 from trilith.ps.store.opening import open_location
 from trilith.ps.store.restore import restore_shards
+from trilith.ps.store.settings import KeepSection
 from trilith.ps.store.snapshots import create_snapshot
 
 if TYPE_CHECKING:
@@ -81,6 +84,22 @@ def test_prune_makes_room_for_its_lease_on_a_full_disk(
     result = run("prune", "--keep-checkpoints", 2, "--yes", "-t", tmp_path)
     assert "deleted 5 checkpoints (epochs 1 to 5)" in result.output
     assert run("verify", "-t", tmp_path).exit_code == 0
+
+
+def test_prune_deletes_nothing_of_a_running_job_if_taking_the_lease_fails(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    make_store(tmp_path, epochs=7)
+    location = open_location(str(tmp_path))
+
+    def time_out(*_: object, **__: object) -> None:
+        raise StoreUnavailableError("no response")
+
+    with changes.store_lease(location, "job", above=0):
+        monkeypatch.setattr(changes, "acquire_lease", time_out)
+        with pytest.raises(StoreUnavailableError):
+            changes.prune(location, KeepSection(2), dry_run=False, clock=SystemClock())
+    assert len(CheckpointCatalog(location).checkpoints()) == 7
 
 
 def test_prune_counts_the_bytes_of_leftovers(tmp_path: Path) -> None:

@@ -30,7 +30,7 @@ def test_the_guard_survives_a_source_error_and_reports_it_once(
     world = make_world()
     coordinator = world.start()
     guard = PublishingGuard(coordinator, GuardSection())
-    errors = [SourceError("history", 0, "the disk hangs")] * 2
+    errors = [SourceError("history", 0, f"the disk hangs at a/{name}") for name in "bc"]
 
     def step() -> None:
         if errors:

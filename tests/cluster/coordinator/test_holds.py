@@ -14,6 +14,8 @@ from trilith.base.errors import StoreUnavailableError
 from trilith.cluster.coordinator import holds, trainers
 from trilith.cluster.coordinator.context import Hold
 from trilith.ps.store.catalog import CheckpointCatalog
+from trilith.ps.store.envelope import FileKind, seal_record
+from trilith.ps.store.names import SERVING
 from trilith.ps.store.serving_record import ModelSource, read_serving_record
 from trilith.serving.server import model_set
 from trilith.serving.server.served_models import FollowedModel
@@ -220,6 +222,63 @@ def test_the_guard_reverts_once_a_store_that_was_down_at_the_alarm_is_back(start
     settles_at(world, 20)
 
 
+def test_pruning_keeps_the_good_checkpoint_until_an_alarm(started):
+    world = started(has_guard=True, keep_checkpoints=1, prune_after_checkpoints=1)
+    for offset in (10, 20, 30):
+        world.train_to(offset, saved=True)
+        world.scheduler.sleep(2.0)
+    world.target.prune(dry_run=False)
+    assert world.target.prune(dry_run=True).checkpoints == []
+    assert len(world.target.checkpoints()) == 2
+    world.cluster.has_bad_data = True
+    settles_at(world, 20)
+
+
+def test_an_alarm_does_not_revert_to_data_that_a_rollback_removed(started):
+    world = started(has_guard=True)
+    good = snapshot(world)
+    for offset in (20, 30, 40):
+        world.train_to(offset, saved=True)
+        world.scheduler.sleep(2.0)
+    world.target.pause("publishing")
+    world.target.rollback(good.epoch, {"p": ((10, 40),)}, dry_run=False)
+    settles_at(world, 40)
+    world.target.resume("publishing")
+    settles_at(world, 10)
+    world.cluster.has_bad_data = True
+    world.until(lambda: world.target.status().guard.epoch, "the replica has reverted")
+    settles_at(world, 10)
+
+
+def test_pruning_keeps_the_checkpoint_of_a_pause_until_its_snapshot_is_saved(started):
+    world = started(keep_checkpoints=1, prune_after_checkpoints=1)
+    world.train_to(10, saved=True)
+    world.cluster.store.is_down = True
+    world.target.pause("publishing")
+    world.train_to(40)
+    world.scheduler.sleep(8.0)  # the pause is now retried less often than a checkpoint
+    world.cluster.store.is_down = False
+    world.train_to(40, saved=True)
+    world.target.prune(dry_run=False)
+    assert pins(world) == []
+    world.until(lambda: pins(world), "the snapshot is saved")
+    restart_replica(world)
+    settles_at(world, 10)
+
+
+def test_the_record_has_the_released_format_while_the_job_publishes(started):
+    world = started()
+    fields = [3, "other", [["job", 250_000]], [["other", "text", "job.yaml", ".", None, 2]]]
+    released = seal_record(FileKind.SERVING, fields)
+    world.cluster.store.write(SERVING, [released])
+    world.replace_coordinator()
+    world.target.pause("publishing")
+    record = read_serving_record(world.cluster.store)
+    assert (record.live, record.shares, record.held.is_paused) == ("other", {"job": 0.25}, True)
+    world.target.resume("publishing")
+    assert world.cluster.store.read(SERVING) == released
+
+
 class Challenger:
     """A promoted model whose store receives a copy of each of the job's checkpoints."""
 
@@ -276,3 +335,15 @@ def test_a_promoted_model_obeys_a_pause_and_an_alarm(started, monkeypatch):
     world.target.resume("publishing")
     settles_at(world, 40, replica)
     assert pins(world, challenger.store) == []
+
+
+def test_a_model_that_is_removed_during_a_pause_leaves_no_checkpoint_behind(started, monkeypatch):
+    world = started()
+    world.train_to(10, saved=True)
+    challenger = Challenger(world, monkeypatch)
+    world.target.pause("publishing")
+    assert pins(world, challenger.store)
+    world.coordinator.models.change(lambda record: replace(record, live=""))
+    world.target.remove_model("other")
+    assert pins(world, challenger.store) == []
+    assert read_serving_record(world.cluster.store).held.others == {}

@@ -5,11 +5,14 @@ import pytest
 from tests.cluster.coordinator.world import NEVER_S
 from tests.simulation.stream import counts_in, expected_counts, specs_for
 from trilith.base.errors import CorruptFileError, NoCheckpointError, SpecError
+from trilith.cluster.coordinator.context import Hold
+from trilith.cluster.coordinator.operations.guard import PublishingGuard
 from trilith.ps.store.inventory import names_of
 from trilith.ps.store.names import manifest_name
 from trilith.ps.store.restore import restore_shards
 from trilith.ps.store.resume import ResumeSpec
 from trilith.ps.stream import EVENT_TIME
+from trilith.worker.guard.settings import GuardSection
 
 
 @pytest.fixture
@@ -55,6 +58,21 @@ def test_an_unaligned_checkpoint_is_restored_across_a_resharding(started, shards
     world.train_to(None)
     world.until(lambda: world.checker.replicas_hold(skips), "the replica has all other records")
     world.finish_and_check(skips)
+
+
+@pytest.mark.parametrize("shards", [2, 3])
+def test_the_guard_rolls_back_to_an_unaligned_checkpoint_and_keeps_later_skips(started, shards):
+    world = started(replicas=1)
+    good = unaligned_checkpoint(world).at
+    world.target.rollback(checkpoint_at(world, 20).at.epoch, {"p": ((50, 55),)}, dry_run=False)
+    world.train_to(40)
+    if shards != 2:
+        world.target.reshard(shards, dry_run=False)
+    guard = PublishingGuard(world.coordinator, GuardSection())
+    world.coordinator.holds.set_hold(Hold(("bad data",), 0, good))
+    world.in_background(lambda: guard._roll_back(good)).result()
+    assert world.coordinator.job.shards == shards
+    world.finish_and_check({"p": ((20, 40), (50, 55))})
 
 
 def test_a_job_starts_on_the_shards_of_an_unaligned_checkpoint(started):

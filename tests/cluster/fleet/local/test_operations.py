@@ -117,7 +117,8 @@ def told_of(progress: RunProgress) -> tuple[str, bool]:
 
 @pytest.mark.parametrize("what", ["training", "publishing"])
 def test_pausing_changes_nothing_of_what_is_learned(what: str, tmp_path: Path) -> None:
-    job = Job("fm", shards=2, store=tmp_path / "store")
+    # With a store, a pause of publishing commits a checkpoint, which lets the worker finish the stream.
+    job = Job("fm", shards=2, store=tmp_path / "store" if what == "training" else None)
     whole = Operated(replace(job, store=None)).to_the_end()
     seen: list[int] = []
 
