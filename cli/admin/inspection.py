@@ -299,8 +299,8 @@ def _diff_rendered(report: CheckpointDiff) -> Any:
         parts.append(dense)
     if report.positions:
         moved = screen.table_of("partition", "before", "after", text=("partition",))
-        for partition, title in titles_of(report.positions).items():
+        for partition, name in titles_of(report.positions).items():
             before, after = report.positions[partition]
-            moved.add_row(title, formatting.number(before), formatting.number(after))
+            moved.add_row(name, formatting.number(before), formatting.number(after))
         parts.append(moved)
     return Group(*parts)

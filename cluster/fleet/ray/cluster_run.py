@@ -187,7 +187,7 @@ class ClusterRun:
         name = self.job.name
         found = find_coordinator(name)
         if found is not None:
-            return actor_id(found) != actor_id(self._coordinator)
+            return bool(actor_id(found) != actor_id(self._coordinator))
         own = (one.state for one in find_replicas(name) if one.run == self._run)
         return is_being_replaced(name) or any(one and one["is_behind"] for one in own)
 
