@@ -227,8 +227,7 @@ class Neighbors(CandidateSource):
         )
         newest: F32 = rows[places[:, 0, 0], :2]
         newest[latest[:, 0] < 0] = 0
-        evidence: F32 = newest[:, LIST_TOTAL] / np.maximum(newest[:, LIST_UNIT], np.float32(1))
-        return sums, causes, evidence
+        return sums, causes, newest[:, LIST_TOTAL] / newest[:, LIST_UNIT].clip(min=1)
 
     def describe(
         self, requests: Requests, listed: Listed, proposed: tuple[F32, I32, F32], out: F32
