@@ -23,8 +23,6 @@ if TYPE_CHECKING:
 @pytest.mark.parametrize("name", CLAIMS)
 def test_the_page_shows_what_the_command_wrote(name: str) -> None:
     page = PAGE.read_text("utf-8")
-    if name == "feed" and "<!-- experiment: feed -->\n<!-- end -->" in page:
-        pytest.skip("run python -m experiments feed --docs, link its plot, and remove this skip")
     found = json.loads((PAGE.with_suffix("") / f"{name}.json").read_text("utf-8"))
     assert found["command"] == f"python -m experiments {name}"
     assert with_tables(page, name, found) == page
