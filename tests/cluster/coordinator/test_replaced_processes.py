@@ -21,6 +21,7 @@ def test_replicas_follow_a_former_leader_that_leads_again(make_world: Callable[.
     world.start()
     world.train_to(10)
     former, replica = world.leader(0), world.cluster.replica_instances[0].program.replica
+    world.until(lambda: replica.cursor(0) is not None, "the replica has loaded the model")
 
     def lose_command(name: str, process: Process, _: bool) -> None:
         if name == "follow" and process is former.running:
