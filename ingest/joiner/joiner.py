@@ -121,6 +121,8 @@ class Joiner:
         self._saved: SavedImpressions | None = None
         # Impressions up to this time had ended under earlier, shorter windows.
         self._ended_before_us = 2 * BEFORE_ALL
+        # Keys up to this time may have been deleted under an earlier, shorter JoinSpec.remember_us.
+        self._forgotten_us = BEFORE_ALL
         self.waiting = 0
 
     def step(
@@ -198,12 +200,14 @@ class Joiner:
         self._entries.phase[entries[is_counted]] = WRITTEN
         self._link(entries, acted)
 
-    def resume(self, saved: SavedImpressions, ended_us: int) -> None:
+    def resume(self, saved: SavedImpressions, ended_us: int, forgotten_us: int | None) -> None:
         """Finish restoring. Later steps load the impressions from `saved`.
 
         ended_us: The event time up to which impressions had ended, under any earlier settings.
+        forgotten_us: The event time up to which saved keys may have been deleted, if it is known.
         """
         self._saved, self._ended_before_us = saved, ended_us
+        self._forgotten_us = BEFORE_ALL if forgotten_us is None else forgotten_us
         self._expire_held()  # the unmatched reports were counted before the restart
 
     def _reload(self, keys: list[U64], watermark_us: int) -> int:
@@ -244,6 +248,15 @@ class Joiner:
         """The event time before which impressions are no longer remembered for duplicate detection."""
         return self.watermark_us - self.spec.close_us - self.spec.remember_us
 
+    @property
+    def _ended_us(self) -> int:
+        """The event time up to which the windows of impressions have ended."""
+        return max(self._ended_before_us, self.watermark_us - self.spec.close_us)
+
+    def _is_too_late(self, shown_us: I64) -> Bool:
+        """Return a mask of the impressions that can no longer be told from duplicates."""
+        return shown_us <= max(self._ended_us - self.spec.remember_us, self._forgotten_us)
+
     def _read(self, records: pa.RecordBatch) -> list[tuple[pa.RecordBatch, U64, I64]]:
         """Return the usable impressions with their keys and times, and hold those that await a report."""
         keys, good = keys_of(records)
@@ -282,10 +295,9 @@ class Joiner:
         """Add impressions to the join table. Return the new ones with their entries, if there are any."""
         usable = np.ones(len(keys), np.bool_)
         self.counts.impressions += len(keys)
-        ended_us = max(self._ended_before_us, self.watermark_us - self.spec.close_us)
-        ended = np.flatnonzero(shown_us <= ended_us)
+        ended = np.flatnonzero(shown_us <= self._ended_us)
         if len(ended):
-            too_late = shown_us[ended] <= ended_us - self.spec.remember_us
+            too_late = self._is_too_late(shown_us[ended])
             known = ~too_late & self._written.contains(keys[ended, 0], shown_us[ended])
             self.counts.too_late += int(np.count_nonzero(too_late))
             self.counts.duplicates += int(np.count_nonzero(known))

@@ -395,7 +395,7 @@ def restored(
         created = next(era for era in state.eras if era.covers(number))
         joiner.restore_acted(_renumbered(actions, created.labels, spec))
     ends_us = [era.watermark_us - era.close_us for era in state.eras]
-    joiner.resume(saved, max(ends_us, default=2 * BEFORE_ALL))
+    joiner.resume(saved, max(ends_us, default=2 * BEFORE_ALL), store.forgotten_us())
     return joiner
 
 

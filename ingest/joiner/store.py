@@ -3,7 +3,8 @@
 Events are stored in groups (segments) under three key prefixes: impression columns ("p", Arrow IPC), their
 keys and times ("k"), and actions ("a"). Each commit adds a piece to the open segment, and many pieces are
 merged when it is full. A piece of columns is cut into slices, whose keys end with their range of rows, so that
-a late action reads little. Other keys hold the JoinState ("s") and the latest examples ("x").
+a late action reads little. Other keys hold the JoinState ("s"), the latest examples ("x"), and the latest event
+time of a deleted key or action ("f").
 """
 
 from __future__ import annotations
@@ -48,6 +49,8 @@ _READABLE = (2, _VERSION, _WITH_REPORTS)
 # Added to the saved time of a candidate that waits for a report, which moves it past all valid times.
 _HELD_US = AFTER_ALL - BEFORE_ALL
 _PAYLOAD, _KEYS, _ACTIONS, _STATE, _EXAMPLES = b"p", b"k", b"a", b"s", b"x"
+# This time is not a field of JoinState, because earlier releases reject unknown fields.
+_FORGOTTEN = b"f"
 _DATA = "data.mdb"
 _PLACE = struct.Struct(">II")
 _LAST = 0xFFFFFFFF
@@ -215,6 +218,12 @@ class JoinStore:
             data = transaction.get(_STATE)
         return None if data is None else JoinState.decode(data)
 
+    def forgotten_us(self) -> int | None:
+        """Return the event time up to which keys or actions may have been deleted, or None if none was saved."""
+        with self._database.reading() as transaction:
+            data = transaction.get(_FORGOTTEN)
+        return None if data is None else int(msgpack.unpackb(data))
+
     def examples(self) -> pa.RecordBatch | None:
         """Return the examples of the last commit, or None if they are known to have reached the sinks."""
         with self._database.reading() as transaction:
@@ -299,6 +308,9 @@ class JoinStore:
         """
         self._part += 1
         is_tidying = self._part % _TIDY_EVERY == 1 or state.watermark_us == AFTER_ALL
+        if (forgotten_us := self.forgotten_us()) is None:
+            # An earlier release may have deleted anything that has expired.
+            forgotten_us = BEFORE_ALL if self.state() is None else oldest_us - 1
 
         def save(transaction: Any) -> None:
             for shown, _ in changes.shown:
@@ -317,8 +329,12 @@ class JoinStore:
             self._save_payload(transaction, changes, dict(full))
             for number in changes.gone:
                 _delete(transaction, _PAYLOAD, number)
-            for kind, number in self._older(oldest_us, newest) if is_tidying else ():
-                _delete(transaction, kind, number)
+            if is_tidying:
+                expired = self._older(oldest_us, newest)
+                for kind, number in expired:
+                    _delete(transaction, kind, number)
+                latest_us = max([forgotten_us, *(self._newest_us[place] for place in expired)])
+                transaction.put(_FORGOTTEN, msgpack.packb(latest_us))
             if examples is not None:
                 transaction.put(_EXAMPLES, _encoded(examples))
             else:

@@ -175,7 +175,8 @@ def test_new_settings_and_reused_keys_lose_and_double_no_impression(tmp_path, rn
     with closing(Durable(tmp_path, SPECS[seed % 4])) as durable:
         while durable.joiner.watermark_us < AFTER_ALL:
             if rng.random() < 0.3:
-                durable.restart(SPECS[rng.integers(4)])
+                remember_us = int(rng.choice([10, 80, 500]))
+                durable.restart(replace(SPECS[rng.integers(4)], remember_us=remember_us))
             joined = durable.step(*(steps.pop(0) if steps else ([], AFTER_ALL)))
             found += written(joined, "corrects", "request_id", "item", "event_ts_us")
             assert durable.joiner.waiting == durable.joiner.counts.waiting
@@ -247,6 +248,27 @@ def test_earlier_settings_do_not_apply_after_all_their_segments_are_deleted(tmp_
             durable.step(rows, 1_000)
         durable.restart(SPECS[0])
         assert outcomes(durable.step([], AFTER_ALL)) == [("b", 0, "example")]
+
+
+@pytest.mark.parametrize("is_from_release", [False, True])
+def test_a_longer_remember_accepts_only_impressions_whose_keys_were_not_deleted(
+    tmp_path, monkeypatch, is_from_release
+):
+    monkeypatch.setattr(segments, "SEGMENT_ROWS", 1)
+    monkeypatch.setattr(store, "_TIDY_EVERY", 2)
+    with closing(Durable(tmp_path, SPECS[3])) as durable:
+        for name, at_us in ("a", 5), ("b", 900), ("c", 1_001):
+            assert outcomes(durable.step([record(name, at_us, item=0)], at_us))
+        if is_from_release:
+            durable.store._database.write(lambda transaction: transaction.delete(b"f"))
+        durable.restart(SPECS[3])
+        durable.step([], 1_001)
+        new_us = 720 if is_from_release else 6
+        rows = [record("a", 5, item=0), record("b", 900, item=0), record("new", new_us, item=0)]
+        for expected in [("new", 0, "example")], []:
+            durable.restart(replace(SPECS[3], remember_us=5_000))
+            assert outcomes(durable.step(rows, 1_001)) == expected
+    assert (durable.joiner.counts.too_late, durable.joiner.counts.duplicates) == (2, 3)
 
 
 def test_a_late_impression_that_a_release_accepted_under_longer_windows_is_kept(tmp_path):
