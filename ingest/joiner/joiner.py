@@ -106,7 +106,7 @@ class Joiner:
         self._unused = WrittenKeys(spec.close_us + spec.remember_us)
         self._takes_unused = all(label.action != UNUSED for label in spec.labels)
         self._takes_reports = all(label.action != REPORT for label in spec.labels)
-        self._held = HeldCandidates(spec, self.segments, self._candidates)
+        self._held = HeldCandidates(spec, self.segments, self._candidates, spill)
         # The impressions that the current step has stored.
         self._stored: list[tuple[NewImpressions, pa.RecordBatch]] = []
         self._windows_us = np.array([label.window_us for label in spec.labels], np.int64)
@@ -178,10 +178,7 @@ class Joiner:
         """Account for a saved segment of impressions. Call this after setting the watermark."""
         ended = phases == ENDED
         if shown.is_held.any():
-            held, expired = shown.is_held & ~ended, shown.where(shown.is_held & ended)
-            self._held.hold(shown.where(held), np.flatnonzero(held))
-            requests, first = np.unique(expired.keys[:, 1], return_index=True)
-            self._written.add(requests, expired.shown_us[first])
+            self._held.restore(shown, ended)
         self.waiting += int(np.count_nonzero(~shown.is_held & (phases == WAITING)))
         done = np.flatnonzero(ended & ~shown.is_held)
         self._written.add(shown.keys[done, 0], shown.shown_us[done])
@@ -192,8 +189,7 @@ class Joiner:
         self._record_unused(acted.where(acted.labels >= UNUSED_ITEM))
         reports = acted.where(acted.labels == REPORTED)
         if len(reports.keys):
-            # The reports of expired candidates must not count as unmatched.
-            self._held.report(reports.where(~self._written.contains_ever(reports.keys[:, 1])))
+            self._held.restore_reports(reports)
         acted = acted.where(acted.labels < REPORTED)
         entries = self._entries.find(acted.keys)
         is_counted = acted.times_us + self.spec.remember_us <= self.watermark_us
@@ -269,10 +265,11 @@ class Joiner:
         self.counts.impressions += unusable
         self.counts.unusable_impressions += unusable
         if PLANNED in records.schema.names:
-            rows = np.flatnonzero(usable & ~nulls(records[PLANNED]))
+            # Candidates that are too late pass on, to be counted like other impressions.
+            rows = np.flatnonzero(usable & ~nulls(records[PLANNED]) & ~self._is_too_late(shown_us))
             usable[rows] = False
             self.counts.candidates += len(rows)
-            if len(rows := rows[self._held.unseen(keys[rows])]):
+            if len(rows := rows[self._held.unseen(keys[rows], shown_us[rows], self._ended_us)]):
                 held, _, places = self._store(records, keys, shown_us, rows, is_held=True)
                 reported = self._held.impressions(self._held.hold(held, places))
         if not usable.all():

@@ -13,14 +13,16 @@ import pyarrow as pa
 from trilith.ingest.joiner.entries import ENDED, NOT_SHOWN, WAITING, WRITTEN, JoinEntries
 from trilith.ingest.joiner.keys import is_request, request_keys
 from trilith.ingest.joiner.spec import PLANNED, POSITION, PROPENSITY
+from trilith.ingest.joiner.written_keys import WrittenKeys
 from trilith.model.arrow import without
 from trilith.model.numbers import numbers_of
 
 if TYPE_CHECKING:
-    from trilith.base.arrays import I32, I64, U64
+    from trilith.base.arrays import I32, I64, U64, Bool
     from trilith.ingest.joiner.records import NewActions, NewImpressions
     from trilith.ingest.joiner.segments import Segments
     from trilith.ingest.joiner.spec import JoinSpec
+    from trilith.ingest.joiner.written_keys import Spill
 
 # A report that has not matched after this time is counted. A server can hold impressions for 10 s.
 _UNMATCHED_US = 30_000_000
@@ -34,13 +36,32 @@ class HeldCandidates:
     but still waits for its candidate.
     """
 
-    def __init__(self, spec: JoinSpec, segments: Segments, table: JoinEntries) -> None:
+    def __init__(
+        self, spec: JoinSpec, segments: Segments, table: JoinEntries, spill: Spill | None
+    ) -> None:
         self._spec, self._segments = spec, segments
         self._table = table
+        # The keys of the expired candidates and of their requests, which the table may have dropped.
+        self._expired = WrittenKeys(spec.remember_us, spill)
 
-    def unseen(self, keys: U64) -> I64:
-        """Return the indices of the candidates' keys that are not duplicates."""
-        return self._table.first_of_each(self._table.find(keys))
+    def restore(self, shown: NewImpressions, is_ended: Bool) -> None:
+        """Restore the candidates among the impressions of a saved segment."""
+        held, expired = shown.is_held & ~is_ended, shown.where(shown.is_held & is_ended)
+        self.hold(shown.where(held), np.flatnonzero(held))
+        requests, first = np.unique(expired.keys[:, 1], return_index=True)
+        self._expired.add(requests, expired.shown_us[first])
+        self._expired.add(expired.keys[:, 0], expired.shown_us)
+
+    def restore_reports(self, reports: NewActions) -> None:
+        """Restore saved reports, except those of expired candidates, which must not count as unmatched."""
+        self.report(reports.where(~self._expired.contains_ever(reports.keys[:, 0])))
+
+    def unseen(self, keys: U64, shown_us: I64, ended_us: int) -> I64:
+        """Return the indices of the candidates that are not duplicates. Those up to `ended_us` may have expired."""
+        is_new = shown_us > ended_us
+        is_new[~is_new] = ~self._expired.contains(keys[~is_new, 0], shown_us[~is_new])
+        rows = np.flatnonzero(is_new)
+        return rows[self._table.first_of_each(self._table.find(keys[rows]))]
 
     def hold(self, candidates: NewImpressions, places: I64) -> U64:
         """Hold unseen candidates, which are at `places` of their segment. Return the keys of those reported."""
@@ -89,6 +110,7 @@ class HeldCandidates:
         """Drop old entries. Return the hashes of the unreported requests, and the number of unmatched reports."""
         parts = self._table.take_due_in_parts(watermark_us)
         unreported, unmatched = zip(*(self._drop(due, watermark_us) for due in parts), strict=True)
+        self._expired.forget(watermark_us - self._spec.close_us - self._spec.remember_us)
         return np.concatenate(unreported), len(np.unique(np.concatenate(unmatched)))
 
     def _drop(self, due: I32, watermark_us: int) -> tuple[U64, U64]:
@@ -104,4 +126,7 @@ class HeldCandidates:
         is_item = table.low[held] != table.high[held]
         self._segments.release(table.segments[held[is_item]])
         unreported = held[~is_item & (table.reported[held] == 0)]
-        return table.high[unreported], table.high[unmatched]
+        # More candidates of a request can arrive after it has expired.
+        is_counted = self._expired.contains(table.low[unreported], table.shown_us[unreported])
+        self._expired.add(table.low[held], table.shown_us[held])
+        return table.high[unreported[~is_counted]], table.high[unmatched]

@@ -88,6 +88,42 @@ def test_reports_that_are_missing_or_have_no_effect_are_counted(early, late, cou
     assert (found.reports_missing, found.reports_unmatched, found.unusable_actions) == counts
 
 
+@pytest.mark.parametrize("restarts", [False, True])
+@pytest.mark.parametrize(
+    ("steps", "items", "missing"),
+    [
+        ([candidates("a"), candidates("a")], [], 1),
+        ([candidates("a")[:2], candidates("a")[2:]], [], 1),
+        ([candidates("a"), [report("a", [0])], candidates("a")], [], 1),
+        ([[*candidates("a"), report("a", [0])], candidates("a")], [0], 0),
+        ([[*candidates("a")[:2], report("a", [0, 4])], candidates("a")], [0, 4], 0),
+    ],
+)
+def test_candidates_that_arrive_after_their_request_expired_count_once(
+    tmp_path, monkeypatch, restarts, steps, items, missing
+):
+    monkeypatch.setattr("trilith.ingest.joiner.entries._FEWEST", 8)
+    joiner, found = Joiner(AT_ONCE), []
+    for number, rows in enumerate(steps):
+        # The table drops its finished entries to make space for the other request.
+        for own in rows, candidates(f"b{number}", 190) * 10:
+            if restarts:
+                joined, joiner = restarted_step(tmp_path, AT_ONCE, own, 200)
+            else:
+                joined = step(joiner, own, 200)
+            found += [item for (item,) in written(joined, "item")]
+    counts = joiner.counts
+    assert (found, counts.reports_missing, counts.impressions) == (items, missing, len(items))
+
+
+def test_candidates_that_cannot_be_told_from_duplicates_are_too_late():
+    joiner = Joiner(replace(AT_ONCE, remember_us=50))
+    for watermark_us in 155, 156, 156:
+        step(joiner, candidates("a"), watermark_us)
+    counts = joiner.counts
+    assert (counts.reports_missing, counts.too_late, counts.waiting) == (1, 5, 0)
+
+
 def test_a_report_waits_for_late_candidates():
     joiner = Joiner(AT_ONCE)
     step(joiner, [report("a", [3])], MINUTE_US)
