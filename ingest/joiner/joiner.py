@@ -16,16 +16,10 @@ from typing import TYPE_CHECKING
 import numpy as np
 
 from trilith.ingest.arrow import arrow_array, where, without_views
-from trilith.ingest.joiner.entries import (
-    ENDED,
-    NOT_SHOWN,
-    WAITING,
-    WRITTEN,
-    ChosenActions,
-    JoinEntries,
-)
-from trilith.ingest.joiner.examples import DueExamples, counters_of, examples_of, in_order
+from trilith.ingest.joiner.entries import ENDED, NOT_SHOWN, WAITING, WRITTEN, JoinEntries
+from trilith.ingest.joiner.examples import in_order
 from trilith.ingest.joiner.keys import in_part, is_request, keys_of
+from trilith.ingest.joiner.labeler import Labeler
 from trilith.ingest.joiner.records import (
     AFTER_ALL,
     BEFORE_ALL,
@@ -44,7 +38,7 @@ from trilith.ingest.joiner.reports import HeldCandidates
 from trilith.ingest.joiner.segments import Segments
 from trilith.ingest.joiner.spec import PLANNED, REPORT, UNUSED
 from trilith.ingest.joiner.written_keys import WrittenKeys
-from trilith.ingest.kernels.joining import FIRST, LARGEST, LAST, NEVER
+from trilith.ingest.kernels.joining import NEVER
 from trilith.model.arrow import nulls
 
 if TYPE_CHECKING:
@@ -53,13 +47,13 @@ if TYPE_CHECKING:
     import pyarrow as pa
 
     from trilith.base.arrays import I32, I64, U8, U64, Bool
+    from trilith.ingest.joiner.examples import DueExamples
     from trilith.ingest.joiner.reloading import SavedImpressions
     from trilith.ingest.joiner.spec import JoinSpec
     from trilith.ingest.joiner.written_keys import Spill
 
 # The limit on examples per step, apart from those due at the same instant.
 MOST_EXAMPLES = 1 << 14
-_KEEPS = {"occurred": FIRST, "first": FIRST, "last": LAST, "largest": LARGEST}
 
 
 @dataclass(frozen=True, slots=True)
@@ -107,16 +101,18 @@ class Joiner:
         self._takes_unused = all(label.action != UNUSED for label in spec.labels)
         self._takes_reports = all(label.action != REPORT for label in spec.labels)
         self._held = HeldCandidates(spec, self.segments, self._candidates, spill)
+        self._labeler = Labeler(spec, self._entries, self.segments, self._unused)
         # The impressions that the current step has stored.
         self._stored: list[tuple[NewImpressions, pa.RecordBatch]] = []
-        self._windows_us = np.array([label.window_us for label in spec.labels], np.int64)
-        self._keeps = np.array([_KEEPS[label.keep] for label in spec.labels], np.uint8)
-        self._bits = np.uint32(1) << np.arange(len(spec.labels), dtype=np.uint32)
-        # The values of other labels are unknown until the example is written.
-        self._is_known_at_once = np.array([label.keep == "occurred" for label in spec.labels])
         # An action for these labels can count as a later one, which changes no example.
-        self._is_timeless = self._is_known_at_once & (self._windows_us > (spec.write_us or 0))
-        self._is_timeless &= [not label.delay for label in spec.labels]
+        self._is_timeless = np.array(
+            [
+                label.keep == "occurred"
+                and not label.delay
+                and label.window_us > (spec.write_us or 0)
+                for label in spec.labels
+            ]
+        )
         self._latest_us = AFTER_ALL - 1
         self._saved: SavedImpressions | None = None
         # Impressions up to this time had ended under earlier, shorter windows.
@@ -149,13 +145,13 @@ class Joiner:
         watermark_us = max(self.watermark_us, watermark_us - (watermark_us < AFTER_ALL))
         watermark_us = self._reload(keys, watermark_us)
         self._entries.reserve(sum(map(len, keys)))
-        shown = [new for one in arrived if (new := self._show(*one)) is not None]
+        shown = [new for batch in arrived if (new := self._show(*batch)) is not None]
         acted, touched = (None, _NONE) if found is None else self._act(found)
         if actions is not None and self._takes_unused:
             acted = self._take_unused(actions, acted)
         if reports is not None:
             acted = reports if acted is None else acted.followed_by(reports)
-        counters = [] if self.spec.tallied is None else self._count(shown, touched)
+        counters = [] if self.spec.tallied is None else self._labeler.counters(shown, touched)
         self.watermark_us = max(
             self.watermark_us, self._entries.reach_us(watermark_us, MOST_EXAMPLES)
         )
@@ -211,23 +207,12 @@ class Joiner:
         if (saved := self._saved) is None:
             return watermark_us
         if keys:
-            self._restore(saved.take(np.concatenate(keys)[:, 1]))
+            self._labeler.restore(self._entries.restore(saved.take(np.concatenate(keys)[:, 1])))
         for rows in saved.take_next(self.watermark_us, watermark_us):
-            self._restore(rows)
+            self._labeler.restore(self._entries.restore(rows))
         if saved.first_due_us == NEVER:
             self._saved = None
         return min(watermark_us, saved.first_due_us - 1)
-
-    def _restore(self, rows: np.ndarray) -> None:
-        """Add saved impressions to the table, and mark the actions that were counted or written before."""
-        table = self._entries
-        entries = table.restore(rows)
-        if self.spec.tallied is not None:
-            self._new_actions(entries)
-        if self.spec.policy == "fake_negatives":
-            entries = entries[table.phase[entries] == WRITTEN]
-            found = self._choose(entries, self.spec.longest_us).found
-            table.reported[entries] = (found * self._bits).sum(axis=1, dtype=np.uint32)
 
     def _expire_held(self) -> int:
         """Drop and count the candidates whose report is overdue. Return the number of unmatched reports."""
@@ -400,54 +385,11 @@ class Joiner:
         low, high = reports.keys.T
         self._unused.add(np.where(reports.labels == UNUSED_REQUEST, high, low), reports.times_us)
 
-    def _is_unused(self, entries: I32) -> Bool:
-        table, unused = self._entries, self._unused
-        return unused.contains_ever(table.low[entries]) | unused.contains_ever(table.high[entries])
-
     def _own_usable(self, found: NewActions, usable: Bool) -> NewActions:
         own = in_part(found.keys, self._part, self._parts)
         self.counts.actions += int(np.count_nonzero(own))
         self.counts.unusable_actions += int(np.count_nonzero(own & ~usable))
         return found.where(own & usable)
-
-    def _count(self, shown: list[tuple[pa.RecordBatch, I32]], touched: I32) -> list[DueExamples]:
-        table, counters = self._entries, []
-        for records, entries in shown:
-            is_used = ~self._is_unused(entries)
-            if not is_used.any():
-                continue
-            rows, new = records if is_used.all() else where(records, is_used), entries[is_used]
-            touched = np.concatenate([new[table.has_actions(new)], touched])
-            shape = (len(new), len(self.spec.labels))
-            nothing = ChosenActions(np.zeros(shape), np.full(shape, -1, np.int64))
-            counters.append(counters_of(rows, self.spec, nothing, table.shown_us[new], shown=True))
-        entries = table.by_arrival(touched)
-        entries = entries[~self._is_unused(entries)]
-        return counters + self._outcomes(*self._new_actions(entries))
-
-    def _new_actions(self, entries: I32) -> tuple[I32, ChosenActions, Bool]:
-        """Return the impressions that have actions, those actions, and a mask of those to count now."""
-        table = self._entries
-        is_shown = table.shown_us[entries] != NOT_SHOWN
-        entries = entries[is_shown & table.has_actions(entries)]
-        chosen = self._choose(entries, self.spec.longest_us)
-        new = chosen.found & self._is_known_at_once
-        new &= table.tallied[entries, None] & self._bits == 0
-        table.tallied[entries] |= (new * self._bits).sum(axis=1, dtype=np.uint32)
-        return entries, chosen, new
-
-    def _outcomes(self, entries: I32, chosen: ChosenActions, new: Bool) -> list[DueExamples]:
-        table, (at, labels) = self._entries, np.nonzero(new)
-        if not len(at):
-            return []
-        shape, each = (len(at), new.shape[1]), np.arange(len(at))
-        one = ChosenActions(np.zeros(shape), np.full(shape, -1, np.int64))
-        one.values[each, labels] = chosen.values[at, labels]
-        one.delays_us[each, labels] = chosen.delays_us[at, labels]
-        entries = entries[at]
-        rows = self.segments.take(table.segments[entries], table.places[entries])
-        at_us = table.shown_us[entries] + chosen.delays_us[at, labels]
-        return [counters_of(rows, self.spec, one, at_us, shown=False)]
 
     def _write_due(self) -> tuple[list[DueExamples], list[I32]]:
         """Return the examples and label corrections to write now, and the examples' join table indices."""
@@ -461,7 +403,9 @@ class Joiner:
             is_written = table.phase[due] == WRITTEN
             first, second = due[~is_written], due[is_written]
             if len(used := self._without_unused(first)):
-                examples += self._write(used)
+                self.counts.examples += len(used)
+                self.waiting -= len(used)
+                examples += self._labeler.first_examples(used)
                 written.append(used)
             if self.spec.corrects:
                 table.phase[first] = WRITTEN
@@ -471,61 +415,16 @@ class Joiner:
         return examples, written
 
     def _without_unused(self, entries: I32) -> I32:
-        is_unused = self._is_unused(entries)
+        is_unused = self._labeler.is_unused(entries)
         discarded = int(np.count_nonzero(is_unused))
         self.counts.discarded += discarded
         self.waiting -= discarded
         return entries[~is_unused]
 
-    def _write(self, entries: I32) -> list[DueExamples]:
-        self.counts.examples += len(entries)
-        self.waiting -= len(entries)
-        if self.spec.write_us is None:
-            shape = (len(entries), len(self.spec.labels))
-            chosen = ChosenActions(np.zeros(shape), np.full(shape, -1, np.int64))
-        else:
-            chosen = self._choose(entries, self.spec.write_us)
-        reported = np.ones(chosen.delays_us.shape, np.bool_)
-        at_us = self._entries.shown_us[entries] + (self.spec.write_us or 0)
-        found = [DueExamples(self._examples(entries, chosen, reported, corrects=False), at_us)]
-        if self.spec.tallied is not None:
-            found += self._outcomes(entries, chosen, chosen.found & ~self._is_known_at_once)
-        return found
-
     def _correct(self, entries: I32) -> list[DueExamples]:
-        table = self._entries
-        entries = entries[(table.phase[entries] == WRITTEN) & table.has_actions(entries)]
-        entries = entries[~self._is_unused(entries)]
-        if not len(entries):
-            return []
-        chosen = self._choose(entries, self.spec.longest_us)
-        if self.spec.write_us is not None:
-            before = self._choose(entries, self.spec.write_us)
-            new = (before.delays_us != chosen.delays_us) | (before.values != chosen.values)
-        else:
-            new = chosen.found & (table.reported[entries, None] & self._bits == 0)
-            table.reported[entries] |= (new * self._bits).sum(axis=1, dtype=np.uint32)
-        rows = np.flatnonzero(new.any(axis=1))
-        self.counts.corrections += len(rows)
-        if not len(rows):
-            return []
-        entries, new = entries[rows], new[rows]
-        chosen = ChosenActions(chosen.values[rows], chosen.delays_us[rows])
-        at_once = self.spec.write_us is None
-        waits_us = (chosen.delays_us * new).max(axis=1) if at_once else self.spec.close_us
-        found = self._examples(entries, chosen, new, corrects=True)
-        return [DueExamples(found, table.shown_us[entries] + waits_us)]
-
-    def _choose(self, entries: I32, within_us: int) -> ChosenActions:
-        windows_us = np.minimum(self._windows_us, within_us)
-        return self._entries.choose(entries, windows_us, self.spec.remember_us, self._keeps)
-
-    def _examples(
-        self, entries: I32, chosen: ChosenActions, reported: Bool, *, corrects: bool
-    ) -> pa.RecordBatch:
-        table = self._entries
-        rows = self.segments.take(table.segments[entries], table.places[entries])
-        return examples_of(rows, self.spec, chosen, reported, corrects=corrects)
+        found = self._labeler.corrections(entries)
+        self.counts.corrections += sum(len(due.at_us) for due in found)
+        return found
 
     def _end(self, entries: I32) -> None:
         table = self._entries
