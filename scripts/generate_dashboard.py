@@ -244,6 +244,13 @@ ROWS: dict[str, tuple[Graph, ...]] = {
             "short",
             {"{{reason}}": "rate(trilith_join_unused_total{}[t])"},
         ),
+        Graph(
+            "Impressions dropped by replicas per second",
+            "short",
+            {
+                "{{reason}}": "sum by (reason) (rate(trilith_serving_dropped_impressions_total{}[t]))"
+            },
+        ),
     ),
 }
 

@@ -110,6 +110,7 @@ class ClosedLoop:
                     with JoinerProcess(plan, self._clock) as process:
                         # While a partition is idle, the others wait for it.
                         self._watch.begin(plan.idle_s + _BEYOND_IDLE_S)
+                        self._record(process)  # so that the first step's losses count as recent
                         process.run(self._stop, partial(self._record, process))
             except (WorkerError, PsError) as error:
                 self._has_opened.set()

@@ -6,6 +6,7 @@ from collections import Counter
 from typing import TYPE_CHECKING
 
 from trilith.cluster.coordinator.reports import CATCHING_UP, Problem
+from trilith.ingest.joiner.status import RECENT_MINUTES
 from trilith.serving.server.request_counts import sum_counts
 
 if TYPE_CHECKING:
@@ -48,9 +49,15 @@ def _of_impressions(job: JobSnapshot) -> Iterator[Problem]:
     lost, lately = served.dropped_impressions, job.lately.dropped_impressions
     total = served.written_impressions + sum(lost.values())
     yield from _dropped("Replicas have", lost, total, lately)
-    if (joined := job.joined) is not None:
-        counts = {"too late": joined.too_late, "unusable": joined.unusable_impressions}
-        yield from _dropped("The joiner has", counts, joined.impressions, {})
+    # The joiner's counts survive restarts, so they can span years.
+    if job.joining and (now := job.joining.counts) and (earlier := job.joining.earlier):
+        counts = {
+            "too late": max(now.too_late - earlier.too_late, 0),
+            "unusable": max(now.unusable_impressions - earlier.unusable_impressions, 0),
+        }
+        total = max(now.impressions - earlier.impressions, sum(counts.values()))
+        subject = f"In the last {RECENT_MINUTES} minutes, the joiner has"
+        yield from _dropped(subject, counts, total, {})
 
 
 def _dropped(

@@ -16,7 +16,7 @@ from trilith.cluster.loop_figures import source_counts
 from trilith.cluster.status_page.health import problems_of
 from trilith.cluster.status_page.rising_counters import RisingCounters
 from trilith.cluster.worker_skew import WorkerSkew
-from trilith.serving.server.request_counts import LATENCY_BUCKETS_S
+from trilith.serving.server.request_counts import DROP_REASONS, LATENCY_BUCKETS_S
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
@@ -366,6 +366,22 @@ def _serving(job: JobSnapshot) -> Iterator[Metric]:
         "Impressions that a replica discarded because the client did not use the response.",
         [((one.replica,), one.counts.requests.unused_impressions) for one in replicas],
         by,
+    )
+    yield _counter(
+        "serving_written_impressions",
+        "Impressions that a replica wrote to the impression stream.",
+        [((replica.replica,), replica.counts.requests.written_impressions) for replica in replicas],
+        by,
+    )
+    yield _counter(
+        "serving_dropped_impressions",
+        "Impressions that a replica could not write, by reason.",
+        [
+            ((replica.replica, reason), replica.counts.requests.dropped_impressions.get(reason, 0))
+            for replica in replicas
+            for reason in DROP_REASONS  # rate() misses the first value of a new series
+        ],
+        ("replica", "reason"),
     )
     latency = HistogramMetricFamily(
         "trilith_serving_prediction_seconds", "Latency of Predict requests.", labels=by

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from collections import deque
+from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
 from trilith.base.jit.compilation import after_compile, is_compiling
@@ -13,15 +14,21 @@ if TYPE_CHECKING:
 
 # A step takes a fraction of a second, unless a disk hangs.
 _STEP_S = 5.0
+# The counts are sampled at this interval, and compared with those of RECENT_MINUTES ago.
+_SAMPLE_S, RECENT_MINUTES = 10, 10
 
 
 @dataclass(frozen=True, slots=True)
 class JoinStatus:
-    """A joiner's counts, the error that stopped it (`fault`), and how long it has been stalled."""
+    """A joiner's counts, the error that stopped it (`fault`), and how long it has been stalled.
+
+    earlier: The counts RECENT_MINUTES ago, or when the joiner started if that was later.
+    """
 
     counts: JoinCounts | None = None
     fault: str = ""
     stalled_s: float = 0.0
+    earlier: JoinCounts | None = None
 
 
 class JoinWatch:
@@ -39,7 +46,8 @@ class JoinWatch:
         self._watermark_us = 0
         self._moved_s: float | None = None
         self._stepped_s = self._held_back_s = 0.0
-        self._compiled_s = float("-inf")
+        self._compiled_s = self._sampled_s = float("-inf")
+        self._samples: deque[JoinCounts] = deque(maxlen=RECENT_MINUTES * 60 // _SAMPLE_S + 1)
         after_compile(self._note_compilation)
 
     def begin(self, timeout_s: float) -> None:
@@ -51,6 +59,9 @@ class JoinWatch:
         """Record a completed join step. `held_back_s` extends the stall timeout by an expected delay."""
         self._held_back_s = held_back_s
         self._counts, self._stepped_s = counts, self._clock.monotonic_s()
+        if self._stepped_s >= self._sampled_s + _SAMPLE_S:
+            self._samples.append(replace(counts))
+            self._sampled_s = self._stepped_s
         if watermark_us != self._watermark_us or not counts.waiting:
             self._watermark_us, self._moved_s = watermark_us, self._stepped_s
 
@@ -61,8 +72,9 @@ class JoinWatch:
     @property
     def state(self) -> JoinStatus:
         moved_s, now_s = self._moved_s, self._clock.monotonic_s()
+        earlier = self._samples[0] if self._samples else None
         if moved_s is None or is_compiling():
-            return JoinStatus(self._counts, self._fault)
+            return JoinStatus(self._counts, self._fault, earlier=earlier)
         step_s, still_s = (
             now_s - max(at_s, self._compiled_s) for at_s in (self._stepped_s, moved_s)
         )
@@ -70,7 +82,7 @@ class JoinWatch:
             step_s = 0.0
         if still_s <= self._timeout_s + self._held_back_s:
             still_s = 0.0
-        return JoinStatus(self._counts, self._fault, max(step_s, still_s))
+        return JoinStatus(self._counts, self._fault, max(step_s, still_s), earlier)
 
     def _note_compilation(self) -> None:
         self._compiled_s = self._clock.monotonic_s()

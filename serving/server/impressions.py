@@ -29,6 +29,7 @@ from trilith.serving.predict.cells import WireRequest, columns_of
 from trilith.serving.predict.query import Query
 from trilith.serving.prediction import ServedFeatures
 from trilith.serving.receipts import LONGEST_RECEIPT, RECEIPT_KEY, AwaitedReceipts
+from trilith.serving.server.request_counts import INVALID, QUEUE_FULL, TOO_LARGE, WRITE_FAILED
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
@@ -75,8 +76,6 @@ _POLL_S = 0.25
 _AGAIN_S, _RETRY_S = 0.5, 180.0
 # A failed write is logged unless another failed within this time.
 _QUIET_S = 600.0
-# The reasons for dropping impressions.
-QUEUE_FULL, WRITE_FAILED, TOO_LARGE, INVALID = "queue full", "write failed", "too large", "invalid"
 
 
 @dataclass(frozen=True, slots=True)

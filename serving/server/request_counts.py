@@ -21,6 +21,8 @@ OK = "OK"
 REQUESTS, LATENCY = "trilith_serving_requests", "trilith_serving_latency_seconds"
 WRITTEN, UNUSED = "trilith_serving_impressions", "trilith_serving_impressions_unused"
 DROPPED = "trilith_serving_impressions_dropped_by_reason"
+DROP_REASONS = "queue full", "write failed", "too large", "invalid"
+QUEUE_FULL, WRITE_FAILED, TOO_LARGE, INVALID = DROP_REASONS
 
 
 @dataclass(frozen=True, slots=True)

@@ -5,8 +5,11 @@ from dataclasses import replace
 import pytest
 
 from tests.cluster.status_page.test_health import WELL
+from trilith.base.clock import ManualClock
 from trilith.cluster.status_page.health import problems_of
+from trilith.cluster.status_page.metrics import JobMetrics
 from trilith.ingest.joiner.records import JoinCounts
+from trilith.ingest.joiner.status import JoinStatus, JoinWatch
 from trilith.serving.server.request_counts import RequestCounts, sum_counts
 
 
@@ -42,6 +45,42 @@ def test_the_advice_is_for_the_reason_of_the_current_drops():
 
 
 def test_the_joiners_drops_are_reported_but_not_its_duplicates():
-    [found] = problems_of(replace(WELL, joined=JoinCounts(100, duplicates=50, too_late=2)))
-    assert found.text == "The joiner has dropped 2 of 100 impressions (too late: 2)"
+    joining = JoinStatus(JoinCounts(100, duplicates=50, too_late=2), earlier=JoinCounts())
+    [found] = problems_of(replace(WELL, joining=joining))
+    assert found.text == (
+        "In the last 10 minutes, the joiner has dropped 2 of 100 impressions (too late: 2)"
+    )
     assert "join.remember" in found.advice
+
+
+@pytest.mark.parametrize("old_losses", [0, 10**8])
+def test_the_joiners_drops_are_reported_for_ten_minutes_whatever_came_before(old_losses):
+    clock, joined = ManualClock(), JoinCounts(10**9, too_late=old_losses)
+    watch, texts = JoinWatch(clock), {}
+    for second in range(0, 1_000, 5):
+        joined.impressions += 10
+        joined.unusable_impressions += 3 * (second == 105)
+        watch.record(joined, second)
+        if found := problems_of(replace(WELL, joined=joined, joining=watch.state)):
+            texts[second] = found[0].text
+        clock.advance_s(5)
+    assert [*texts] == [*range(105, 710, 5)]
+    assert texts[700].endswith("dropped 3 of 1,200 impressions (unusable: 3)")
+
+
+def test_counts_that_a_failed_commit_took_back_are_no_loss():
+    joining = JoinStatus(JoinCounts(100, too_late=1), earlier=JoinCounts(200, too_late=2))
+    assert problems_of(replace(WELL, joining=joining)) == []
+
+
+def test_the_jobs_metrics_have_each_replicas_written_and_dropped_impressions():
+    job = job_with(counts(7, {"write failed": 4}), counts(0, {}))
+    found = {
+        (sample.name.removeprefix("trilith_serving_"), sample.labels.get("reason")): sample.value
+        for family in JobMetrics(lambda: job).collect()
+        for sample in family.samples
+        if sample.labels.get("replica") == str(job.replicas[0].replica)
+    }
+    assert found["written_impressions_total", None] == 7
+    assert found["dropped_impressions_total", "write failed"] == 4
+    assert found["dropped_impressions_total", "queue full"] == 0

@@ -16,6 +16,7 @@ from trilith.base.clock import ManualClock
 from trilith.cluster.fleet import closed_loop
 from trilith.cluster.fleet.closed_loop import ClosedLoop
 from trilith.ingest.errors import JoinStoreError, SourceError
+from trilith.ingest.joiner.records import JoinCounts
 from trilith.ingest.joiner.store import JoinStore
 
 
@@ -59,3 +60,5 @@ def test_a_disk_that_stays_full_is_reported_once(monkeypatch, tmp_path) -> None:
     finally:
         loop.close()
     assert messages == ["the joiner has stalled: the disk is full; retrying"]
+    # Each attempt has read records, but recent losses are counted from before the first step.
+    assert loop.joining.earlier == JoinCounts()
