@@ -1,0 +1,38 @@
+"""A server ranks the popular items once for each model that its replica publishes."""
+
+import pytest
+
+import trilith
+from trilith.model.recommender import sources
+from trilith.serving import predict_pb2 as pb
+from trilith.serving.predict.predictor import Predictor
+from trilith.serving.predict.query import rules_of
+from trilith.serving.recommend.recommender import recommender_of
+from trilith.serving.recommend.request_rules import context_of
+from trilith.serving.replica.served_blocks import replica_of
+
+pytestmark = pytest.mark.system
+
+
+def engine_with(items):
+    log = [{"user": f"u{n}", "item": item, "event_ts_us": 1} for n, item in enumerate(items)]
+    return trilith.Model("recommender").fit(log)._engine("test")
+
+
+def test_popular_items_follow_a_switch_of_models_even_if_their_versions_are_equal(monkeypatch):
+    engines = {items: engine_with(items) for items in ("ab", "cd")}
+    plan, clock, spec = engines["ab"].plan, engines["ab"].clock, engines["ab"].predictor.spec
+    replica = replica_of(plan.shards, clock, make_model=plan.make_model)
+    predictor = Predictor(spec, plan.make_model, replica, clock)
+    recommender = recommender_of(predictor, plan.serve.recommend, clock, 100)
+    recommender.retriever.before_scan = lambda: pytest.fail("the popular items were out of date")
+    ranked, by_share = [], sources._by_share
+    monkeypatch.setattr(sources, "_by_share", lambda rows: ranked.append(rows) or by_share(rows))
+    request, versions = pb.RecommendRequest(k=2), set()
+    context = context_of(request, rules_of(spec, 100, 100), clock.now_us())
+    for items in "ab", "cd", "ab":
+        replica.reshard([[shard.export(0)] for shard in engines[items].shards])
+        versions.add(replica.version())
+        for _ in range(2):
+            assert sorted(recommender.recommend(request, context).items) == [*items]
+    assert (len(versions), len(ranked)) == (1, 3)
