@@ -69,9 +69,15 @@ def skips_from(plan: Plan, store: CheckpointStore, target: Manifest, skips: Skip
 def skips_since(store: CheckpointStore, good: Manifest, present: Manifest) -> Skips:
     """Return the ranges to skip after a rollback to `good` that drops all records up to `present`.
 
-    They start at the shard that is furthest, and include the ranges that `present` skips beyond that.
+    They start at the shard that is furthest, and include the ranges that `present` skips beyond that. Raises
+    SpecError if `good` has trained on one of those ranges, because that would undo an operator's rollback.
     """
     good = replace(good, positions=with_retired(store.location, good.positions))
+    if _learned_of(good, present.skips, passes=1):
+        raise SpecError(
+            f"not rolling back to checkpoint {good.at.epoch}, which has trained on records that an "
+            "operator's rollback removed; check the model, and then run ps-admin resume publishing"
+        )
     ends = with_retired(store.location, present.positions)
     read = union({name: ((0, end),) for name, end in ends.items() if end}, present.skips)
     names = [name for name in read if name in ends or name == EVENT_TIME]

@@ -16,7 +16,7 @@ from contextlib import nullcontext
 
 os.environ.setdefault("OPENBLAS_NUM_THREADS", "1")
 
-from tests.simulation.planted import BUGS, planted
+from tests.simulation.planted import PLANTED, planted
 from tests.simulation.run import run
 from tests.simulation.search import record_seeds
 from tests.simulation.sweep import sweep
@@ -31,7 +31,7 @@ def main() -> None:
     parser.add_argument("--seed", type=int, help="replay this seed and print its trace")
     parser.add_argument("--runs", type=int, default=1_000, help="how many seeds to run")
     parser.add_argument("--first", type=int, default=0, help="the first of these seeds")
-    parser.add_argument("--plant", choices=BUGS, help="plant a bug in the product")
+    parser.add_argument("--plant", choices=PLANTED, help="plant a bug in the product")
     parser.add_argument("--record", action="store_true", help="update planted_seeds.json")
     options = parser.parse_args()
     if options.record:

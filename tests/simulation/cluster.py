@@ -5,13 +5,15 @@ from __future__ import annotations
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
+from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any
 
 import pytest
 
+from tests.simulation.challenger import Challenger
 from tests.simulation.clients import CoordinatorClient, ShardClient, ShardPortClient
 from tests.simulation.environment import simulation
-from tests.simulation.guard import SETTINGS, ScriptedGuard
+from tests.simulation.guard import ScriptedGuard, settings_of
 from tests.simulation.network import Network
 from tests.simulation.scheduler import Process
 from tests.simulation.store import URL, MemoryStore
@@ -19,21 +21,24 @@ from tests.simulation.stream import Stream, plan_for
 from tests.simulation.threads import Event, Future, WaitQueue
 from trilith.base.errors import JobBusyError, PsError, SpecError, StoreInUseError
 from trilith.cluster.admin.job_target import JobTarget
-from trilith.cluster.coordinator import checkpoint_store
+from trilith.cluster.coordinator import checkpoint_store, holds, ownership, trainers
 from trilith.cluster.coordinator.coordinator import Coordinator
 from trilith.cluster.coordinator.operation_tracker import NO_REPORTER
+from trilith.cluster.coordinator.operations import retirement
 from trilith.cluster.coordinator.operations.retirement import Retirement
 from trilith.cluster.coordinator.parallelism import WorkerLimit
 from trilith.cluster.fleet.job_processes import make_replica, make_worker
 from trilith.ps.server.concurrent_shard import ShardServerLimits
 from trilith.ps.server.shard_server import ShardServer
 from trilith.ps.server.unattended import UnattendedEpochs
+from trilith.ps.store import size_limit
 from trilith.ps.store.catalog import CheckpointCatalog
 from trilith.ps.store.lease import LEASE_S
 from trilith.ps.store.maintenance import MaintenancePolicy
 from trilith.ps.store.settings import CompactSection, KeepSection, StoreSection
 from trilith.ps.store.tasks import run_in_place
 from trilith.serving import replica_process
+from trilith.serving.server import model_set
 from trilith.serving.server.request_counts import RequestCounts
 
 if TYPE_CHECKING:
@@ -45,6 +50,8 @@ if TYPE_CHECKING:
     from trilith.ps.store.location import Location
     from trilith.ps.store.resume import ResumeSpec
     from trilith.ps.store.tasks import StoreTask
+    from trilith.serving.predict.predictor import Predictor
+    from trilith.serving.server.traffic_split import TrafficSplit
 
 _RETRY_S = 2.0
 _POLL_S = 0.1
@@ -58,6 +65,8 @@ class Setup:
 
     is_local: whether it behaves like the fleet in one process, whose workers are nudged and stop at checkpoints.
     active_limits: the limits on active workers, for two seconds each. The last one stays.
+    rolls_back: whether the guard rolls back after an alarm. has_challenger: whether another job can be served.
+    has_files: whether files come and go. memory_rows, evicts: each shard's limit, and its effect.
     """
 
     shards: int = 2
@@ -71,6 +80,8 @@ class Setup:
     sync_interval_s: float = 0.5
     checkpoint_every_s: float = 1.0
     keep_checkpoints: int = 1_000
+    keep_history_s: float | None = None
+    keep_copies: float | None = None
     prune_after_checkpoints: int = 30
     compact_after_blocks: int = 300
     compact_least_bytes: int = 16 << 20
@@ -80,6 +91,11 @@ class Setup:
     is_local: bool = False
     active_limits: tuple[int, ...] = ()
     has_guard: bool = False
+    rolls_back: bool = False
+    has_challenger: bool = False
+    has_files: bool = False
+    memory_rows: int | None = None
+    evicts: bool = False
 
 
 class Instance:
@@ -145,12 +161,13 @@ class Cluster:
         store = StoreSection(
             URL,
             setup.checkpoint_every_s,
-            KeepSection(setup.keep_checkpoints),
+            KeepSection(
+                setup.keep_checkpoints, history_s=setup.keep_history_s, copies=setup.keep_copies
+            ),
             CompactSection(setup.compact_share, blocks=setup.compact_after_blocks),
         )
-        self.plan = plan_for(
-            self.stream, setup.shards, setup.batch_size, setup.sync_interval_s, store
-        )
+        self.challenger = Challenger(self)
+        self.plan = replace(plan_for(self.stream, setup, store), follow_model=self.challenger.model)
         self.messages: list[str] = []
         self.processes: list[Process] = []
         self.servers: dict[str, tuple[Process, ShardServer]] = {}
@@ -255,7 +272,7 @@ class Cluster:
     ) -> Coordinator:
         """Build a coordinator in the calling process, without starting it."""
         coordinator = Coordinator(
-            replace(self.plan, guard=SETTINGS if self.setup.has_guard else None, **plan_changes),
+            replace(self.plan, guard=settings_of(self.setup), **plan_changes),
             Fleet(self),
             clock=self.scheduler,
             notify=self._notify,
@@ -480,9 +497,16 @@ class _NoServer:
     """Takes the place of a replica's gRPC server. Checks read the replica's weights directly."""
 
     port, http_port, config = 1, None, None
+    metrics = SimpleNamespace(answers_by_model=dict)
 
-    def __init__(self, *_: object) -> None:
-        pass
+    def __init__(self, predictor: Predictor, *_: object) -> None:
+        self.live = predictor.name
+
+    def prepare(self, predictor: Predictor) -> Predictor:
+        return predictor
+
+    def serve(self, _: object, split: TrafficSplit) -> None:
+        self.live = split.live
 
     def requests(self) -> RequestCounts:
         return RequestCounts()
@@ -508,4 +532,11 @@ def simulated_cluster(setup: Setup, seed: int) -> Iterator[Cluster]:
         patch.setattr(checkpoint_store, "open_location", lambda _: cluster.store)
         patch.setattr(checkpoint_store, "MaintenancePolicy", policy)
         patch.setattr(replica_process, "start_with_port_fallback", _NoServer)
+        patch.setattr(replica_process, "PredictServer", _NoServer)
+        patch.setattr(size_limit, "LEAST_BYTES", 0)
+        for module in (holds, trainers, model_set):
+            patch.setattr(module, "open_location", lambda _: cluster.challenger.store)
+        if setup.has_files:
+            patch.setattr(retirement, "_FEWEST", 1)
+            patch.setattr(ownership, "_POLL_S", 0.5)
         yield cluster

@@ -1,4 +1,4 @@
-"""Faults that the seed injects: kills, hangs, network partitions, and outages of the network and the store."""
+"""Faults that the seed injects: kills, hangs, network partitions, outages, and a store that is full or damaged."""
 
 from __future__ import annotations
 
@@ -81,9 +81,10 @@ class Faults:
 
     def _choose(self) -> Callable[[Process | None], None]:
         of_store = [self._store_outage, self._store_errors, self._slow_store]
+        of_store += [self._full_disk, self._unreadable_shard]
         if self._cluster.setup.is_local:  # nothing dies alone in one process, and calls are direct
             return self._random.choice([*of_store, self._stalls])
-        of_process = [*[self._kill] * 6, self._hang, self._isolate, *[self._replace_alive] * 2]
+        of_process = [*[self._kill] * 7, self._hang, self._isolate, *[self._replace_alive] * 2]
         return self._random.choice([*of_process, *of_store, self._bad_network, self._stalls])
 
     def _await_step(self, steps: Sequence[str]) -> Process | None:
@@ -152,6 +153,14 @@ class Faults:
     def _store_outage(self, _: Process | None) -> None:
         self._meanwhile("store outage", self._cluster.store, is_down=True)
 
+    def _full_disk(self, _: Process | None) -> None:
+        self._meanwhile("full disk", self._cluster.store, is_full=True)
+
+    def _unreadable_shard(self, _: Process | None) -> None:
+        store = self._random.choice([self._cluster.store] * 3 + [self._cluster.challenger.store])
+        shard = self._random.choice([0, 1, 1])
+        self._meanwhile("unreadable shard", store, unreadable=f"shard-{shard:04d}")
+
     def _store_errors(self, _: Process | None) -> None:
         self._meanwhile("store errors", self._cluster.store, error_share=0.08)
 
@@ -161,7 +170,7 @@ class Faults:
     def _stalls(self, _: Process | None) -> None:
         self._meanwhile("stalled threads", self._scheduler, stall_share=0.2, longest_stall_s=3.0)
 
-    def _meanwhile(self, kind: str, target: object, **settings: float) -> None:
+    def _meanwhile(self, kind: str, target: object, **settings: float | str) -> None:
         """Change some settings for the length of an outage."""
         self._record(kind)
         for name, value in settings.items():

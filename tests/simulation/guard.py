@@ -7,14 +7,17 @@ from types import SimpleNamespace
 from trilith.cluster.coordinator.operations.guard import PublishingGuard
 from trilith.worker.guard.settings import GuardSection
 
-# A window is five records of a partition.
-SETTINGS = GuardSection(window_s=5.0)
+
+def settings_of(setup):
+    """Return the guard's settings, if the job has one. A window is five records of a partition."""
+    on_alarm = "roll_back" if setup.rolls_back else "hold"
+    return GuardSection(window_s=5.0, on_alarm=on_alarm) if setup.has_guard else None
 
 
 class _Detector:
     """Raises an alarm for as long as `cluster.has_bad_data`."""
 
-    has_bad_data = is_only_model = False
+    has_bad_data = True  # as opposed to a stream that only stalled
 
     def __init__(self, cluster):
         self._cluster = cluster
@@ -22,6 +25,10 @@ class _Detector:
     @property
     def alarms(self):
         return ["bad data"] if self._cluster.has_bad_data else []
+
+    @property
+    def is_only_model(self):
+        return not self._cluster.has_bad_data
 
     def accept(self):
         self._cluster.has_bad_data = False
@@ -37,14 +44,16 @@ class ScriptedGuard(PublishingGuard):
     """At each poll, it closes the window of the newest checkpoint."""
 
     def __init__(self, cluster, coordinator):
-        super().__init__(coordinator, SETTINGS)
+        super().__init__(coordinator, coordinator.plan.guard)
         store, number_at = coordinator.job.store, self._windows.number_at
 
         def closed(_):
-            return [] if store.newest is None else [(number_at(store.newest.event_ts_us), None)]
+            return [(number_at(0 if store.newest is None else store.newest.event_ts_us), None)]
 
         self._guard = _Detector(cluster)
-        self._windows = SimpleNamespace(closed=closed, open=lambda _: None, number_at=number_at)
+        self._windows = SimpleNamespace(
+            closed=closed, open=lambda _: None, begin_at=lambda _: None, number_at=number_at
+        )
 
     def _relevant(self, _, seen):
         return seen

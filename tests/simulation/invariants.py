@@ -4,24 +4,39 @@ from __future__ import annotations
 
 from collections import Counter
 from contextlib import contextmanager
+from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any
 
-import numpy as np
 import pytest
 
-from tests.simulation.clients import ShardClient
-from tests.simulation.stream import TABLE, counts_in, expected_counts, specs_for
-from trilith.base.errors import StoreError
+from tests.simulation.clients import CoordinatorClient, ShardClient
+from tests.simulation.served import ServedChecker
+from tests.simulation.stream import counts_in, expected_counts, specs_for
+from trilith.base.errors import (
+    FencedError,
+    JobBusyError,
+    NotLeadingError,
+    OperationCancelledError,
+    PsError,
+    ShardUnavailableError,
+    StaleTermError,
+    StoreError,
+    StoreUnavailableError,
+)
 from trilith.cluster.coordinator import barrier
 from trilith.cluster.coordinator.leaders import Leaders
+from trilith.cluster.coordinator.operations import rollback
+from trilith.ps.server import concurrent_shard
 from trilith.ps.server.concurrent_shard import ConcurrentShard
 from trilith.ps.store.catalog import CheckpointCatalog
 from trilith.ps.store.inventory import names_of
 from trilith.ps.store.manifest import decode_manifest
-from trilith.ps.store.names import MANIFESTS
+from trilith.ps.store.names import MANIFESTS, RETIRED
 from trilith.ps.store.restore import restore_shards
 from trilith.ps.store.retired import with_retired
-from trilith.serving.replica_process import ReplicaProcess
+from trilith.serving import replica_process
+from trilith.serving.replica.freshness import ShardVersion
+from trilith.serving.replica.replica import Replica
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping
@@ -32,7 +47,7 @@ if TYPE_CHECKING:
     from trilith.ps.block.block import Cursor
     from trilith.ps.messages import Push
     from trilith.ps.store.manifest import Manifest, Skips
-    from trilith.serving.replica.replica import Replica
+    from trilith.ps.stream import Positions
 
 ONCE = "each example is applied once"
 ONE_LEADER = "one leader a shard"
@@ -40,16 +55,23 @@ FENCED = "a fenced writer has no effect"
 RESTORES = "a committed checkpoint restores"
 FINISHED = "finished means that the last checkpoint holds the whole stream"
 CONVERGES = "replicas converge"
-HELD = "replicas serve the checkpoint of a pause or an alarm"
+CHECKS_FIRST = "an operation checks and pins what it uses before it acts"
 BARRIER = "a barrier stops all shards at one position"
 DURABLE = "a completed operation lasts"
 PROGRESS = "progress"
+
+# The errors that a fault can cause in an operation whose checkpoint is usable.
+_TRANSIENT = (
+    *(FencedError, StaleTermError, JobBusyError, OperationCancelledError),
+    *(NotLeadingError, ShardUnavailableError, StoreUnavailableError),
+)
 
 
 class Checker:
     """Observes a cluster, and reports violations to its scheduler.
 
     newest: the checkpoint from which the job would resume.
+    counts: the counts in each checkpoint that was committed. skips: the distinct ranges that they skip.
     """
 
     def __init__(self, cluster: Cluster) -> None:
@@ -58,8 +80,12 @@ class Checker:
         self._cluster = cluster
         self._scheduler = cluster.scheduler
         self._needed: set[str] = set()
-        # The counts in each checkpoint that was committed.
-        self._counts: dict[Cursor, dict[int, int]] = {}
+        self.counts: dict[Cursor, dict[int, int]] = {}
+        self.skips: list[Skips] = [{}]
+        self.served = ServedChecker(cluster, self)
+        # Every file of retired offsets that was ever written.
+        self._retired_files: dict[str, bytes] = {}
+        self._retired = SimpleNamespace(read=self._retired_files.__getitem__)
         # Checkpoints that a replaced coordinator wrote after its successor had committed.
         self._late: set[Cursor] = set()
         # The process that first led a shard at a generation, by (shard, generation).
@@ -76,19 +102,19 @@ class Checker:
         shards = len(manifest.shards)
         try:
             with self._scheduler.atomic():
+                with_retired(self._cluster.store, manifest.positions)
                 restored = restore_shards(self._cluster.store, manifest, specs_for(shards))
         except StoreError as error:
             self._scheduler.fail(RESTORES, f"checkpoint {manifest.at}: {error}")
             return
-        self._counts[manifest.at] = {
+        self.counts[manifest.at] = {
             fid: count for shard in restored for fid, count in counts_in(shard).items()
         }
         for chain, shard in zip(manifest.shards, restored, strict=True):
             found = counts_in(shard)
-            with self._scheduler.atomic():
-                positions = with_retired(self._cluster.store, chain.positions)
+            positions = self.expanded(chain.positions)
             expected = expected_counts(positions, manifest.skips, chain.shard, shards)
-            if found != expected or shard.positions() != dict(chain.positions):
+            if not self.matches(found, expected) or shard.positions() != dict(chain.positions):
                 self._scheduler.fail(
                     ONCE,
                     f"shard {chain.shard} of checkpoint {manifest.at} at {chain.positions}, skipping "
@@ -105,44 +131,40 @@ class Checker:
 
     def check_finished(self) -> None:
         """Check the store of a job that has stopped and reports that it finished."""
-        lengths, newest = self._cluster.stream.lengths, self.newest
-        reached = [] if newest is None else [dict(chain.positions) for chain in newest.shards]
-        if not reached or any(positions != lengths for positions in reached):
-            self._scheduler.fail(FINISHED, f"the shards are at {reached} of {lengths}")
+        stream, newest = self._cluster.stream, self.newest
+        reached = [self.expanded(chain.positions) for chain in newest.shards] if newest else []
+        always_listed = stream.lengths.keys() - stream.ever_unlisted
+        if not reached or not all(stream.is_read(each, always_listed) for each in reached):
+            self._scheduler.fail(FINISHED, f"the shards are at {reached} of {stream.lengths}")
 
     def replicas_hold(self, skips: Skips) -> bool:
         """Return whether every replica serves the counts of the whole stream."""
-        return self._replicas_serve(expected_counts(self._cluster.stream.lengths, skips))
+        return self.served.have_converged(skips)
 
-    def replicas_obey(self) -> bool:
-        """Return whether every replica serves the checkpoint of the pause or alarm, if there is one."""
-        coordinator = self._cluster.coordinator
-        if coordinator is None:
-            return False
-        at = coordinator.job.publishing.checkpoint
-        return at not in self._counts or self._replicas_serve(self._counts[at])
+    def matches(self, found: Mapping[int, float], expected: Mapping[int, int]) -> bool:
+        """Return whether counts are right. A shard at its memory limit may have dropped some."""
+        if self._cluster.setup.memory_rows:
+            return all(0 < count <= expected.get(fid, 0) for fid, count in found.items())
+        return found == expected
 
-    def on_heartbeat(self, process: ReplicaProcess) -> None:
-        """A replica that reports a held checkpoint serves exactly that checkpoint."""
-        with self._scheduler.atomic():
-            at, lengths = process.replica.held_at, self._cluster.stream.lengths
-            if at in self._counts and served_counts(process.replica, lengths) != self._counts[at]:
-                self._scheduler.fail(
-                    HELD, f"a replica reports checkpoint {at}, but differs from it"
-                )
+    def expanded(self, positions: Positions) -> Positions:
+        """Return positions with the offsets of deleted files, even if their file has been pruned."""
+        return with_retired(self._retired, positions)
 
-    def _replicas_serve(self, counts: Mapping[int, float]) -> bool:
-        with self._scheduler.atomic():
-            return all(
-                served_counts(one.program and one.program.replica, self._cluster.stream.lengths)
-                == counts
-                for one in self._cluster.replica_instances
-            )
+    def has_trained(self, manifest: Manifest, partition: str) -> bool:
+        """Return whether all shards of a checkpoint have read a partition to its end."""
+        stream = self._cluster.stream
+        return all(
+            stream.is_read(self.expanded(chain.positions), [partition]) for chain in manifest.shards
+        )
 
     def _on_file(self, name: str, is_written: bool) -> None:
         if not is_written:
             if name in self._needed:
                 self._scheduler.fail(RESTORES, f"{name} of the newest checkpoint was deleted")
+        elif name.startswith(RETIRED):
+            with self._scheduler.atomic():
+                self._retired_files[name] = self._cluster.store.read(name)
         elif name.startswith(MANIFESTS):
             with self._scheduler.atomic():
                 self._on_commit(decode_manifest(self._cluster.store.read(name), name))
@@ -151,12 +173,23 @@ class Checker:
         reached = [dict(chain.positions) for chain in manifest.shards]
         self._scheduler.log(f"commit {tuple(manifest.at)} at {reached} skipping {manifest.skips}")
         at, before = manifest.at, self.newest
+        if manifest.skips not in self.skips:
+            self.skips.append(manifest.skips)
         if before is not None and (at.generation, at.epoch) < before.at[::-1]:
             self._late.add(at)
             return
         self.newest, self._needed = manifest, set(names_of(manifest))
         self.checkpoints += 1
         self.check_checkpoint(manifest)
+        if self._cluster.setup.has_challenger and at in self.counts:
+            self._cluster.challenger.commit(manifest)
+
+    def on_failed_switch(self, error: PsError) -> None:
+        """Once a rollback has begun to change the shards, only a fault may stop it."""
+        is_current = self._scheduler.current.process is self._cluster.coordinator_instance.running
+        is_transient = isinstance(error, _TRANSIENT) or "holds no shard" in str(error)
+        if is_current and not is_transient:
+            self._scheduler.fail(CHECKS_FIRST, f"a rollback fails midway: {error}")
 
     def on_lead(self, shard: ConcurrentShard, *_: object) -> None:
         process, key = self._scheduler.current.process.name, (shard.number, shard.generation)
@@ -208,20 +241,11 @@ class Checker:
         )
 
 
-def served_counts(replica: Replica | None, lengths: Mapping[str, int]) -> dict[int, float] | None:
-    """Return the nonzero counts that a replica serves, or None if it is not ready."""
-    if replica is None or not replica.ready:
-        return None
-    fids = list(expected_counts(lengths, {}))
-    counts = replica.read({TABLE: np.array(fids, dtype=np.uint64)}).rows[TABLE][:, 0].tolist()
-    return {fid: count for fid, count in zip(fids, counts, strict=True) if count}
-
-
 @contextmanager
 def checked(cluster: Cluster) -> Iterator[Checker]:
     """Check the invariants of a cluster for as long as the context lasts."""
     checker = Checker(cluster)
-    push = ConcurrentShard.push
+    served, push, switch_to = checker.served, ConcurrentShard.push, rollback.switch_to
 
     def checked_push(shard: ConcurrentShard, sent: Push) -> Any:
         is_fenced = checker.is_fenced(shard, sent)
@@ -231,7 +255,15 @@ def checked(cluster: Cluster) -> Iterator[Checker]:
             cluster.scheduler.fail(FENCED, f"a push of generation {sent.generation} was accepted")
         return receipt
 
+    def checked_switch(*args: Any) -> Any:
+        try:
+            return switch_to(*args)
+        except PsError as error:
+            checker.on_failed_switch(error)
+            raise
+
     with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(rollback, "switch_to", checked_switch)
         patch.setattr(ConcurrentShard, "push", checked_push)
         _observe(patch, ConcurrentShard, "lead", checker.on_lead)
         _observe(patch, ConcurrentShard, "roll_back", checker.on_lead)
@@ -239,19 +271,32 @@ def checked(cluster: Cluster) -> Iterator[Checker]:
         _observe(patch, Leaders, "_replace_all", checker.on_routing)
         _observe(patch, barrier, "_wait_still", checker.on_barrier)
         _observe(patch, ShardClient, "begin_push", checker.on_send)
-        _observe(patch, ReplicaProcess, "hello", checker.on_heartbeat)
+        for owner, name, after in (
+            (ShardVersion, "of", served.on_version),
+            (concurrent_shard, "last_piece", served.on_live_base),
+            (Replica, "_publish", served.on_publish),
+            (CoordinatorClient, "replica_heartbeat", served.on_instructions),
+            (replica_process.ReplicaProcess, "hello", served.on_heartbeat),
+            (replica_process, "replica_status", served.on_status),
+        ):
+            _observe(patch, owner, name, after, with_result=True)
         yield checker
 
 
 def _observe(
-    patch: pytest.MonkeyPatch, owner: object, name: str, after: Callable[..., None]
+    patch: pytest.MonkeyPatch,
+    owner: object,
+    name: str,
+    after: Callable[..., None],
+    *,
+    with_result: bool = False,
 ) -> None:
-    """Call `after` with the same arguments whenever a function has returned."""
+    """Call `after` with the same arguments, and optionally the result first, whenever a function returns."""
     method = getattr(owner, name)
 
     def observed(*args: Any) -> Any:
         result = method(*args)
-        after(*args)
+        after(*([result] if with_result else []), *args)
         return result
 
     patch.setattr(owner, name, observed)

@@ -4,13 +4,16 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from tests.simulation.challenger import NAME, SOURCE
 from tests.simulation.invariants import BARRIER, DURABLE
-from trilith.base.errors import PsError
+from trilith.base.errors import NoCheckpointError, PsError
 from trilith.ps.store.catalog import CheckpointCatalog
 from trilith.ps.store.names import BASES, MANIFESTS
+from trilith.ps.stream import EVENT_TIME
 
 if TYPE_CHECKING:
     from collections import Counter
+    from collections.abc import Callable
 
     from tests.simulation.cluster import Cluster
     from tests.simulation.faults import Faults
@@ -47,19 +50,26 @@ class Operator:
         self._snapshots: list[str] = []
         # The skipped ranges that the job must have; None after a rollback whose outcome is unknown.
         self._skips: Skips | None = {}
-        self._rollbacks = 0
+        self._rollbacks = self._running_rollbacks = 0
 
     @property
     def is_idle(self) -> bool:
         return self._active == 0
 
-    def schedule(self, operations: int, within_s: float) -> None:
-        """Schedule some operations one after the other, the first for a random moment within this time."""
+    @property
+    def is_rolling_back(self) -> bool:
+        return self._running_rollbacks > 0
+
+    def schedule(self, operations: int, within_s: float, *, promotes: bool = False) -> None:
+        """Schedule some operations one after the other, the first for a random moment within this time.
+
+        promotes: whether the first operation adds the challenger.
+        """
 
         def run() -> None:
             self._scheduler.sleep(within_s * self._random.random())
-            for _ in range(operations):
-                self._request()
+            for number in range(operations):
+                self._request(self._promote if promotes and not number else None)
                 self._scheduler.sleep(_PAUSE_S * self._random.random())
             self._active -= 1
 
@@ -74,18 +84,21 @@ class Operator:
         for name in self._snapshots:
             if name not in pinned:
                 scheduler.fail(DURABLE, f"snapshot {name} is gone")
-        if newest is not None and self._skips not in (None, dict(newest.skips)):
+        is_known = newest is not None and not self._cluster.setup.rolls_back
+        if is_known and self._skips not in (None, dict(newest.skips)):
             scheduler.fail(DURABLE, f"the job skips {newest.skips} instead of {self._skips}")
 
-    def _request(self) -> None:
-        """Request a random operation. Often a fault is aimed at it."""
+    def _request(self, operation: Callable[[JobTarget], None] | None) -> None:
+        """Request an operation, by default a random one. Often a fault is aimed at it."""
         cluster = self._cluster
         frequent = [self._rollback, self._reshard]
         if not cluster.setup.is_local:
             frequent.append(self._scale)
         if cluster.setup.has_guard:
             frequent += [self._alarm, self._pause]
-        operation = self._random.choice(
+        if cluster.setup.has_challenger:
+            frequent += [self._promote]
+        operation = operation or self._random.choice(
             [self._snapshot, self._failover, self._pause, *frequent * 2]
         )
         name, target = operation.__name__.strip("_"), cluster.target
@@ -114,14 +127,33 @@ class Operator:
         self._checker.check_checkpoint(manifest)
 
     def _rollback(self, target: JobTarget) -> None:
+        self._running_rollbacks += 1  # stays raised if the coordinator dies
+        try:
+            self._roll_back_to_any(target)
+        except PsError:
+            self._running_rollbacks -= 1
+            raise
+        self._running_rollbacks -= 1
+
+    def _roll_back_to_any(self, target: JobTarget) -> None:
+        """Roll back to a listed checkpoint that has trained on the files which were compacted."""
+        stream, checker = self._cluster.stream, self._checker
         checkpoints = target.checkpoints()
         if not checkpoints:
             self._snapshot(target)
             checkpoints = target.checkpoints()
+        checkpoints = [
+            each
+            for each in checkpoints
+            if stream.is_read(checker.expanded(each.positions), stream.compacted)
+        ]
+        if not checkpoints:
+            raise NoCheckpointError("no checkpoint has trained on the compacted files")
         checkpoint = self._random.choice(checkpoints)
         begin = checkpoint.positions.get("p", 0) + self._random.randrange(8)
+        times = {EVENT_TIME: (((begin + 3) * 10**6, (begin + 6) * 10**6),)}
         skips = self._random.choice(
-            [{}, {"p": ((begin, begin + 5),)}, {"p": ((begin, begin + 9),)}]
+            [{}, {"p": ((begin, begin + 5),)}, {"p": ((begin, begin + 9),)}, times]
         )
         self._rollbacks += 1
         number, self._skips = self._rollbacks, None
@@ -140,6 +172,17 @@ class Operator:
 
     def _failover(self, target: JobTarget) -> None:
         target.failover(self._random.randrange(2))
+
+    def _promote(self, target: JobTarget) -> None:
+        """Add the challenger if necessary. Then promote either model, or remove the challenger."""
+        if NAME not in target._coordinator.models.names:
+            target.add_model(SOURCE, 0.25, new_columns=False)
+            self._scheduler.until(lambda: _is_loaded(target), 2 * _PAUSE_S, 0.5)
+        name = self._random.choice([NAME, NAME, NAME, self._cluster.plan.name, None])
+        if name is None:
+            target.remove_model(NAME)
+        else:
+            target.promote(name, max_behind_s=1e9)
 
     def _pause(self, target: JobTarget) -> None:
         what = self._random.choice(["training", "publishing"])
@@ -161,3 +204,7 @@ class Operator:
         if replicas and not self._cluster.setup.is_local and self._random.random() < 0.5:
             self._faults.kill(self._random.choice(replicas))
         return self._random.random() < 0.5
+
+
+def _is_loaded(target: JobTarget) -> bool:
+    return all(model.ready == model.replicas for model in target._listed())

@@ -13,9 +13,13 @@ import pytest
 from trilith.cluster.coordinator import barrier
 from trilith.cluster.coordinator.last_checkpoint import LastCheckpoint
 from trilith.cluster.coordinator.leadership import Leadership
-from trilith.cluster.coordinator.operations import resharding
+from trilith.cluster.coordinator.operations import resharding, rollback
 from trilith.ps.progress import Progress
 from trilith.ps.server import saving
+from trilith.serving.replica.replica import Replica
+from trilith.serving.replica.replication import LeaderReplication
+from trilith.serving.replica.shard_set import ShardSet
+from trilith.worker.assigned_stream import AssignedStream
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -72,15 +76,59 @@ BUGS = {
 }
 
 
+# The faults in recovery of release 0431b5b. Each reverts the edits that fixed it.
+REVERTED = {
+    "retired-offsets": [
+        Bug(
+            "workers take a file with a retired offset for unread",
+            AssignedStream.all_states.fget,
+            "if retired else",
+            "if False else",
+        )
+    ],
+    "pruned-target": [
+        Bug(
+            "a rollback does not pin its checkpoint",
+            rollback._checked.__wrapped__,
+            "with store.maintenance.pinned(target.at):",
+            "if True:",
+        )
+    ],
+    "mixed-versions": [
+        Bug("a switch starts unchecked", Replica.verified, "if self.ready else", "if False else"),
+        Bug("a failed switch is not reported", Replica.describe_fault, "fault is None", "True"),
+        Bug("the versions hide a mix", ShardSet.with_rows_of, "(other or one)", "one"),
+    ],
+    "resharded-history": [
+        Bug(
+            "a rollback ignores that its checkpoint cannot be resharded",
+            rollback._layout_for.__wrapped__,
+            "if target.aligned or",
+            "if True or",
+        )
+    ],
+    "resharded-hold": [
+        Bug(
+            "a replica that must change its shard count ignores the held checkpoint",
+            LeaderReplication.turn_to,
+            "if publishing or",
+            "if publishing or not self._replica.follows(routing_table.shards) or",
+        )
+    ],
+}
+PLANTED = {name: [bug] for name, bug in BUGS.items()} | REVERTED
+
+
 @contextmanager
 def planted(name: str) -> Iterator[None]:
-    """Run the product with one of BUGS."""
-    bug = BUGS[name]
-    source = textwrap.dedent(inspect.getsource(bug.function))
-    assert source.count(bug.right) == 1, f"the code has changed: update the planted bug {name!r}"
-    edited = f"from __future__ import annotations\n{source.replace(bug.right, bug.wrong)}"
-    defined: dict[str, Any] = {}
-    exec(compile(edited, f"<bug {name}>", "exec"), {}, defined)  # noqa: S102
+    """Run the product with one of PLANTED."""
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(bug.function, "__code__", defined[bug.function.__name__].__code__)
+        for bug in PLANTED[name]:
+            source = textwrap.dedent(inspect.getsource(bug.function))
+            source = source[source.index("def ") :]  # without decorators
+            assert source.count(bug.right) == 1, f"the code has changed: update the bug {name!r}"
+            edited = f"from __future__ import annotations\n{source.replace(bug.right, bug.wrong)}"
+            defined: dict[str, Any] = {}
+            exec(compile(edited, f"<bug {name}>", "exec"), {}, defined)  # noqa: S102
+            patch.setattr(bug.function, "__code__", defined[bug.function.__name__].__code__)
         yield

@@ -9,9 +9,11 @@ from typing import TYPE_CHECKING
 
 from tests.simulation.cluster import Setup, simulated_cluster
 from tests.simulation.faults import Faults
-from tests.simulation.invariants import BARRIER, CONVERGES, FINISHED, HELD, PROGRESS, checked
+from tests.simulation.files import FILES, Files
+from tests.simulation.invariants import BARRIER, CONVERGES, FINISHED, PROGRESS, checked
 from tests.simulation.operations import Operator
 from tests.simulation.scheduler import InvariantError
+from tests.simulation.served import HELD
 from trilith.base.errors import PsError
 
 if TYPE_CHECKING:
@@ -24,7 +26,8 @@ if TYPE_CHECKING:
 _BUSY_S = 5.0
 # Virtual seconds in which the job must recover. Three faults in a row, an expired lease and all timeouts take less.
 _RECOVERY_S = 400.0
-_CONVERGENCE_S = 60.0
+# Saving a pause is retried at least once a minute.
+_CONVERGENCE_S = 90.0
 # The calls by which a job makes its last checkpoint.
 _STOP_STEPS = ("hello", "seal", "save")
 
@@ -56,6 +59,7 @@ def run(seed: int) -> Outcome:
             "virtual seconds": round(scheduler.now_s),
             "thread switches": scheduler.switches,
             "checkpoints restored": checker.checkpoints,
+            "served versions checked": checker.served.checks,
             "messages lost": cluster.network.lost,
             "messages delayed": cluster.network.delayed,
             "store operations failed": cluster.store.errors,
@@ -70,7 +74,7 @@ def _setup(draw: random.Random) -> Setup:
         shards=draw.choice([1, 2, 2, 3]),
         standbys=draw.choice([0, 1]),
         workers=draw.choice([1, 1, 2, 2, 3]),
-        replicas=draw.choice([0, 1]),
+        replicas=draw.choice([0, 1, 1]),
         lengths={name: draw.randint(12, 30) for name in "pqr"[: draw.choice([1, 2, 2, 3])]},
         batch_size=draw.choice([5, 8]),
         pace_s=draw.choice([0.3, 0.9]),
@@ -78,14 +82,26 @@ def _setup(draw: random.Random) -> Setup:
         sync_interval_s=draw.choice([0.5, 1.0, 2.0]),
         checkpoint_every_s=draw.choice([0.5, 1.0, 1.0, 3.0, 3_600.0]),
         keep_checkpoints=draw.choice([1, 3, 1_000]),
-        prune_after_checkpoints=draw.choice([2, 30]),
+        prune_after_checkpoints=draw.choice([1, 2, 30]),
         compact_after_blocks=draw.choice([2, 300]),
         log_blocks=(log_blocks := draw.choice([2, 600])),
         rollback_bytes=0 if log_blocks == 2 else 64 << 20,  # shards with little memory
         is_local=is_local,
         active_limits=tuple(draw.choices([1, 2, 4], k=draw.choice([0, 12]))),
     )
-    setup = replace(setup, has_guard=bool(setup.replicas) and draw.random() < 0.7)
+    has_guard, has_files = bool(setup.replicas) and draw.random() < 0.7, draw.random() < 0.3
+    setup = replace(
+        setup,
+        lengths={**setup.lengths, **dict.fromkeys(FILES if has_files else (), 2)},
+        keep_history_s=draw.choice([None, None, 4.0]),
+        keep_copies=draw.choice([None, None, 6.0]),
+        has_guard=has_guard,
+        rolls_back=has_guard and draw.random() < 0.3,
+        has_challenger=bool(setup.replicas) and draw.random() < 0.4,
+        has_files=has_files,
+        memory_rows=12 if draw.random() < 0.15 else None,
+        evicts=draw.random() < 0.5,
+    )
     if setup.compact_after_blocks == 300 and setup.batch_size == 5:  # these runs merge blocks
         return replace(setup, compact_after_blocks=6, compact_least_bytes=1, compact_share=1_000)
     return setup
@@ -100,6 +116,7 @@ class _Run:
         self._random = cluster.scheduler.random
         self._faults = Faults(cluster, counts)
         self._operator = Operator(cluster, checker, self._faults, counts)
+        self._files = Files(cluster, checker, self._operator, counts)
 
     def finish(self) -> None:
         scheduler, draw = self._scheduler, self._random
@@ -110,6 +127,10 @@ class _Run:
             self._faults.schedule(_BUSY_S)
         for _ in range(draw.choice([0, 1, 1, 1, 2])):
             self._operator.schedule(draw.choice([1, 2, 3]), _BUSY_S)
+        if self._cluster.setup.has_challenger:
+            self._operator.schedule(draw.choice([1, 2, 3]), _BUSY_S / 2, promotes=True)
+        if self._cluster.setup.has_files:
+            self._files.schedule(draw.choice([1, 2, 3]))
         ending = draw.choice([self._train, self._train, self._serve, self._serve, self._interrupt])
         while not ending():
             self._counts["restart of the job"] += 1
@@ -148,7 +169,7 @@ class _Run:
         return self._stop(faults=self._random.choice([0, 1]))
 
     def _converge(self) -> None:
-        self._await(lambda: self._faults.is_calm and self._operator.is_idle, "an operation hangs")
+        self._await(self._is_calm, "an operation hangs")
 
         def has_converged() -> bool:
             coordinator = self._cluster.coordinator
@@ -157,11 +178,14 @@ class _Run:
             )
 
         self._await(self._is_finished, "the job does not finish")
-        if not self._scheduler.until(self._checker.replicas_obey, _CONVERGENCE_S, 0.2):
+        if not self._scheduler.until(self._checker.served.obey, _CONVERGENCE_S, 0.2):
             self._scheduler.fail(HELD, "a replica does not serve the held checkpoint")
         cluster = self._cluster
         cluster.has_bad_data = False
-        if cluster.coordinator.job.publishing.is_paused:
+        self._scheduler.sleep(2.0 if cluster.setup.rolls_back else 0.0)
+        # After an operator's rollback, the guard leaves the decision to the operator.
+        is_left = any("not rolling back" in line for line in cluster.messages)
+        if is_left or cluster.coordinator.job.publishing.is_paused:
             cluster.in_coordinator("resume", lambda: cluster.target.resume("publishing")).result()
         if not self._scheduler.until(has_converged, _CONVERGENCE_S, 0.2):
             self._scheduler.fail(CONVERGES, "a replica does not serve the whole stream")
@@ -170,7 +194,7 @@ class _Run:
         cluster, coordinator = self._cluster, self._cluster.coordinator
         if coordinator is None:
             return False
-        is_calm = not faults and self._faults.is_calm and self._operator.is_idle
+        is_calm = not faults and self._is_calm()
         for _ in range(faults):
             self._faults.schedule(0.3, self._random.choice([(), _STOP_STEPS, _STOP_STEPS]))
         self._scheduler.log("stop")
@@ -186,6 +210,9 @@ class _Run:
         if to_end and not coordinator.is_finished:
             self._scheduler.fail(FINISHED, "the job ends early without an error")
         return coordinator.is_finished
+
+    def _is_calm(self) -> bool:
+        return self._faults.is_calm and self._operator.is_idle and self._files.is_idle
 
     def _is_finished(self) -> bool:
         coordinator = self._cluster.coordinator

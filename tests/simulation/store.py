@@ -24,7 +24,8 @@ class MemoryStore(Location):
 
     error_share: the share of operations that fail. Half of the failed writes take effect anyway, as after a timeout.
     delay_share: the share of operations that take seconds.
-    is_down: whether all operations fail.
+    is_down: whether all operations fail. is_full: whether all writes fail.
+    unreadable: the files whose names contain this string cannot be read, unless it is empty.
     observers: called with the name of a file and whether it was written (True) or deleted (False).
     """
 
@@ -36,12 +37,13 @@ class MemoryStore(Location):
         self._scheduler = scheduler
         self._files: dict[str, tuple[bytes, FileInfo]] = {}
         self.error_share = self.delay_share = 0.0
-        self.is_down = False
+        self.is_down = self.is_full = False
+        self.unreadable = ""
         self.observers: list[Callable[[str, bool], None]] = []
         self.errors = 0
 
     def read(self, name: str) -> bytes:
-        self._travel(name)
+        self._travel(name, fails=bool(self.unreadable) and self.unreadable in name)
         if name not in self._files:
             raise FileMissingError(self.url, name)
         return self._files[name][0]
@@ -53,7 +55,7 @@ class MemoryStore(Location):
         return len(self.read(name))
 
     def create(self, name: str, data: bytes) -> bool:
-        self._travel(name)
+        self._travel(name, fails=self.is_full)
         is_new = name not in self._files
         if is_new:
             self._put(name, data)
@@ -64,7 +66,7 @@ class MemoryStore(Location):
     def writer(self, name: str) -> Iterator[io.BytesIO]:
         file = io.BytesIO()
         yield file
-        self._travel(name)
+        self._travel(name, fails=self.is_full)
         self._put(name, file.getvalue())
         self._travel(name)
 
@@ -92,7 +94,7 @@ class MemoryStore(Location):
         for observer in self.observers:
             observer(name, True)
 
-    def _travel(self, name: str) -> None:
+    def _travel(self, name: str, *, fails: bool = False) -> None:
         """Wait while a request or a response travels. Raises StoreUnavailableError if it is lost."""
         scheduler = self._scheduler
         if scheduler.is_atomic:
@@ -102,7 +104,7 @@ class MemoryStore(Location):
         scheduler.sleep(
             _LONGEST_DELAY_S * scheduler.timing.random() ** 3 if is_slow else _LATENCY_S * draw
         )
-        if self.is_down or draw < self.error_share:
+        if fails or self.is_down or draw < self.error_share:
             self.errors += 1
             scheduler.log(f"store error at {name!r}")
             raise StoreUnavailableError(f"store {self.url}: {name}: simulated error")

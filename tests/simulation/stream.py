@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 from dataclasses import replace
-from functools import cache
+from functools import cache, partial
 from typing import TYPE_CHECKING
 
 import numpy as np
@@ -24,15 +24,17 @@ from trilith.model.models.registry import build_model
 from trilith.ps.buckets import bucket_of, even_shard_map
 from trilith.ps.optimizers import Sgd
 from trilith.ps.shard_spec import ShardSpec
-from trilith.ps.stream import Span
+from trilith.ps.stream import EVENT_TIME, Span
 from trilith.ps.table import TableSpec
+from trilith.ps.table.memory import row_bytes
 from trilith.serving.config import ServingConfig
 from trilith.worker.metrics.spec import MetricsSpec
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Mapping, Sequence
+    from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 
-    from tests.simulation.scheduler import Scheduler
+    from tests.simulation.cluster import Setup
+    from tests.simulation.scheduler import Process, Scheduler
     from trilith.ps.shard import Shard
     from trilith.ps.store.manifest import Skips
     from trilith.ps.store.settings import StoreSection
@@ -50,6 +52,7 @@ _FEATURES = FeatureSpec(
 _EXAMPLES = ExampleSpec(_FEATURES, LabelSpec("click"), EventTimeSpec("event_ts_us", "us"))
 _METRICS = MetricsSpec(window_s=None, total_bins=2, frozen_s=None)
 _POLL_S = 0.05
+_COMPACTED = "compacted-"
 
 
 class Stream:
@@ -58,6 +61,8 @@ class Stream:
     lengths: the number of records in each partition.
     pace_s: the longest time that a worker needs to read a batch.
     limit: workers wait before the record at this offset; None: they do not.
+    unlisted: the deleted files. They stay readable, like those of a table until it is vacuumed.
+    ever_unlisted: these and the files that have returned. compacted: those whose rows another file has.
     """
 
     def __init__(self, scheduler: Scheduler, lengths: Mapping[str, int], pace_s: float) -> None:
@@ -65,15 +70,53 @@ class Stream:
         self.lengths = dict(lengths)
         self.pace_s = pace_s
         self.limit: int | None = None
+        self.unlisted: set[str] = set()
+        self.ever_unlisted: set[str] = set()
+        self.compacted: set[str] = set()
+        # The files that each compacted file has replaced, and the offsets that each process knows.
+        self._replaced: dict[str, Sequence[str]] = {}
+        self._learned: dict[Process, Mapping[str, int]] = {}
 
     def partitions(self) -> list[str]:
-        return sorted(self.lengths)
+        return sorted({*self.lengths, *self._replaced} - self.unlisted)
+
+    def unlist(self, names: Sequence[str]) -> None:
+        self.unlisted.update(names)
+        self.ever_unlisted.update(names)
+
+    def compact(self, names: Sequence[str]) -> None:
+        """Replace files by one that has all their rows."""
+        number = len(self._replaced)
+        self._replaced[f"{_COMPACTED}{number}.csv@{number:012d}"] = names
+        self.compacted.update(names)
+        self.unlist(names)
+
+    def is_read(self, positions: Positions, partitions: Iterable[str]) -> bool:
+        """Return whether the positions are at the end of these partitions."""
+        return all(positions.get(name) == self._length(name) for name in partitions)
+
+    def resume(self, learned: Mapping[str, int], _: int | None) -> None:
+        self._learned[self._scheduler.current.process] = dict(learned)
 
     def read(self, partition: str, begin: int) -> Iterator[EventChunk]:
-        end = self.lengths[partition]
-        if begin < end:
-            columns = _columns(partition, end).slice(begin)
-            yield EventChunk(Span(partition, begin, end), np.arange(begin, end), columns)
+        """Yield a partition's records. A compacted file skips the rows of files that are known to be read."""
+        end = self._length(partition)
+        if begin >= end:
+            return
+        span, offsets = Span(partition, begin, end), np.arange(begin, end)
+        if partition not in self._replaced:
+            yield EventChunk(span, offsets, _columns(partition, end).slice(begin))
+            return
+        names, learned = self._replaced[partition], self._learned[self._scheduler.current.process]
+        is_new = np.array(
+            [row >= learned.get(name, 0) for name in names for row in range(self.lengths[name])]
+        )[begin:]
+        rows = pa.concat_batches([_columns(name, self.lengths[name]) for name in names])
+        columns = rows.slice(begin).filter(is_new)
+        yield EventChunk(span, offsets[is_new], columns, skipped=int((~is_new).sum()))
+
+    def _length(self, partition: str) -> int:
+        return sum(self.lengths[name] for name in self._replaced.get(partition, [partition]))
 
     def open(
         self,
@@ -120,31 +163,36 @@ class Stream:
             yield replace(whole, records=part, batch=whole.batch.part(rows, part.spans))
 
 
-def plan_for(
-    stream: Stream, shards: int, batch_size: int, sync_interval_s: float, store: StoreSection
-) -> Plan:
+def plan_for(stream: Stream, setup: Setup, store: StoreSection) -> Plan:
     """Return the plan of the counting job."""
     assert store.url == URL
+    specs = partial(specs_for, memory_rows=setup.memory_rows, evicts=setup.evicts)
     return Plan(
         name="job",
         examples=_EXAMPLES,
         source=stream,
         make_model=lambda: build_model("counting", _FEATURES.layout, {}),
-        shards=specs_for(shards),
-        make_shards=specs_for,
+        shards=specs(setup.shards),
+        make_shards=specs,
         train=TrainSection(
-            batch_size=batch_size, metrics=_METRICS, max_jump_s=None, active_workers="all"
+            batch_size=setup.batch_size, metrics=_METRICS, max_jump_s=None, active_workers="all"
         ),
-        serve=ServingConfig(replicas=2, sync_interval_s=sync_interval_s),
+        serve=ServingConfig(replicas=2, sync_interval_s=setup.sync_interval_s),
         store=store,
     )
 
 
 @cache
-def specs_for(shards: int) -> tuple[ShardSpec, ...]:
+def specs_for(
+    shards: int, memory_rows: int | None = None, *, evicts: bool = False
+) -> tuple[ShardSpec, ...]:
     """Return shards whose weights are minus the sum of their gradients."""
     tables = (TableSpec(TABLE, 1, Sgd(learning_rate=1.0), capacity_rows=4_096),)
-    return tuple(ShardSpec("counting", tables, shard=number) for number in range(shards))
+    limit = memory_rows and memory_rows * row_bytes(tables[0])
+    return tuple(
+        ShardSpec("counting", tables, shard=number, memory_bytes=limit, evicts=evicts)
+        for number in range(shards)
+    )
 
 
 def expected_counts(
@@ -152,12 +200,19 @@ def expected_counts(
 ) -> dict[int, int]:
     """Return how often each fid of a shard occurs up to these positions, outside the skipped ranges."""
     counts: Counter[int] = Counter()
+    # The offsets of the records whose event times are skipped.
+    by_time = [(first / 1e6 - 1, last / 1e6 - 1) for first, last in skips.get(EVENT_TIME, ())]
     for partition, end in positions.items():
-        ranges = skips.get(partition, ())
-        for offset in range(end):
+        ranges = [*skips.get(partition, ()), *by_time]
+        for offset in range(0 if partition.startswith(_COMPACTED) else end):
             if not any(first <= offset < last for first, last in ranges):
                 counts.update(_fids(partition, offset))
-    return {one: count for one, count in counts.items() if _owner(one, shards) == shard}
+    return of_shard(counts, shard, shards)
+
+
+def of_shard(counts: Mapping[int, int], shard: int, shards: int) -> dict[int, int]:
+    """Return the counts of the fids that a shard owns."""
+    return {fid: count for fid, count in counts.items() if _owner(fid, shards) == shard}
 
 
 def counts_in(shard: Shard) -> dict[int, int]:

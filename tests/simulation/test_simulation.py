@@ -10,10 +10,11 @@ from pathlib import Path
 
 import pytest
 
-from tests.simulation.invariants import BARRIER, FENCED, FINISHED, ONE_LEADER, RESTORES
-from tests.simulation.planted import BUGS
+from tests.simulation.invariants import BARRIER, FENCED, FINISHED, ONCE, ONE_LEADER, RESTORES
+from tests.simulation.planted import BUGS, PLANTED
 from tests.simulation.run import run
 from tests.simulation.search import SEARCHED, recorded_first, search
+from tests.simulation.served import HELD, ONE_VERSION
 
 GROUPS, RUNS = 4, 50
 # The invariant that each planted bug violates.
@@ -24,6 +25,11 @@ INVARIANTS = {
     "fencing": FENCED,
     "barrier": BARRIER,
     "resharding": None,  # it breaks several
+    "retired-offsets": ONCE,
+    "pruned-target": None,
+    "mixed-versions": ONE_VERSION,
+    "resharded-history": None,
+    "resharded-hold": HELD,
 }
 
 
@@ -36,7 +42,8 @@ def test_no_seed_violates_an_invariant(group):
         counts += outcome.counts
     # The runs must really have met faults and completed operations.
     expected = {"kill", "hang", "messages lost", "store operations failed", "rollback", "reshard"}
-    assert expected | {"scale", "pause", "alarm"} <= counts.keys()
+    expected |= {"scale", "pause", "alarm", "promote", "compact files", "full disk"}
+    assert expected | {"served versions checked"} <= counts.keys()
 
 
 def test_a_seed_gives_the_same_trace_twice_and_other_seeds_do_not():
@@ -78,6 +85,6 @@ def test_a_planted_bug_is_found(bug):
 
 
 @pytest.mark.more
-@pytest.mark.parametrize("bug", BUGS)
+@pytest.mark.parametrize("bug", PLANTED)
 def test_a_search_from_seed_0_finds_a_planted_bug(bug):
     check_found(bug, SEARCHED)

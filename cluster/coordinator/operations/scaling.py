@@ -33,8 +33,11 @@ def scale(
     workers, replicas = workers or fleet.workers, copies * parts if copies else fleet.replicas
     if replicas and not fleet.replicas:
         raise SpecError("this job does not serve; to add replicas, start it with trilith serve")
-    if replicas > fleet.replicas and not job.publishing.is_on:
-        raise SpecError("cannot add replicas while publishing is paused; resume publishing first")
+    if replicas > fleet.replicas and not job.publishing.is_on and not job.publishing.checkpoint:
+        raise SpecError(
+            "cannot add replicas while publishing is paused without a checkpoint for them to load; "
+            "resume publishing first"
+        )
     # Paused workers have no batch in flight, and have reported all their metrics.
     pause = paused_workers(job, "scaling", PAUSE_WORKERS_S, requested)
     deadline_s = max(_WAIT_S, job.plan.cluster.start_timeout_s)

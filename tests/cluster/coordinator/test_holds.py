@@ -2,23 +2,18 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
-from types import SimpleNamespace
-
 import pytest
 
-from tests.simulation.invariants import served_counts
+from tests.simulation.challenger import NAME, SOURCE
+from tests.simulation.served import challenger_of, served_counts
 from tests.simulation.store import MemoryStore
 from tests.simulation.stream import expected_counts
 from trilith.base.errors import StoreUnavailableError
-from trilith.cluster.coordinator import holds, trainers
 from trilith.cluster.coordinator.context import Hold
 from trilith.ps.store.catalog import CheckpointCatalog
 from trilith.ps.store.envelope import FileKind, seal_record
 from trilith.ps.store.names import SERVING
-from trilith.ps.store.serving_record import ModelSource, read_serving_record
-from trilith.serving.server import model_set
-from trilith.serving.server.served_models import FollowedModel
+from trilith.ps.store.serving_record import read_serving_record
 
 LENGTHS = {"p": 80}
 
@@ -250,6 +245,30 @@ def test_an_alarm_does_not_revert_to_data_that_a_rollback_removed(started):
     settles_at(world, 10)
 
 
+def test_the_guard_does_not_undo_an_operators_rollback(started):
+    world = started(has_guard=True, rolls_back=True)
+    early = snapshot(world)
+    for offset in (20, 30, 40):
+        world.train_to(offset, saved=True)
+        world.scheduler.sleep(2.0)
+    world.cluster.has_bad_data = True
+    settles_at(world, 30)
+    world.target.rollback(early.epoch, {"p": ((10, 20),)}, dry_run=False)
+    world.train_to(50, saved=True)
+    world.cluster.has_bad_data = False
+    world.until(lambda: any("not rolling back" in line for line in world.messages), "it refuses")
+    world.target.resume("publishing")
+    world.finish_and_check({"p": ((10, 20),)})
+
+
+def test_a_replica_that_is_added_during_a_pause_serves_its_checkpoint(started):
+    world = started()
+    world.target.pause("publishing")
+    world.train_to(40, saved=True)
+    world.target.scale(replicas=2)
+    settles_at(world, 10, world.cluster.replica_instances[1].program.replica)
+
+
 def test_pruning_keeps_the_checkpoint_of_a_pause_until_its_snapshot_is_saved(started):
     world = started(keep_checkpoints=1, prune_after_checkpoints=1)
     world.train_to(10, saved=True)
@@ -279,45 +298,22 @@ def test_the_record_has_the_released_format_while_the_job_publishes(started):
     assert world.cluster.store.read(SERVING) == released
 
 
-class Challenger:
-    """A promoted model whose store receives a copy of each of the job's checkpoints."""
-
-    def __init__(self, world, monkeypatch):
-        self.world, self.store = world, MemoryStore(world.scheduler)
-        own, plan = world.cluster.store, world.cluster.plan
-
-        def copy(name, is_written):
-            if is_written and name.startswith(("blocks", "bases", "commits")):
-                self.store._files[name] = own._files[name]
-
-        own.observers.append(copy)
-        for name in own._files:
-            copy(name, True)
-        for module in (holds, trainers, model_set):
-            monkeypatch.setattr(module, "open_location", lambda _: self.store)
-        model = FollowedModel("other", "url", plan.examples.features, plan.make_model, plan.shards)
-        world.cluster.plan = replace(plan, follow_model=lambda _: replace(model, added=1))
-        promoted = {"live": "other", "sources": (ModelSource("other", ""),)}
-        world.coordinator.models.change(lambda record: replace(record, **promoted), model)
-
-    def load(self):
-        """Give the replica's process a new set of models, and return its copy of the challenger."""
-        world, program = self.world, process(self.world)
-        server = SimpleNamespace(
-            prepare=lambda predictor: predictor,
-            serve=lambda *_: None,
-            metrics=SimpleNamespace(answers_by_model=dict),
-        )
-        models = model_set.ModelSet(program._predictor, server, world.scheduler, program.nudge)
-        program._models = models
-        world.until(lambda: models._followed, "the replica knows the challenger")
-        return models._followed["other"].predictor.replica
+def promote(world):
+    world.target.add_model(SOURCE, 0.0, new_columns=False)
+    world.until(lambda: world.target.status().models[1].ready, "the challenger is ready")
+    world.target.promote(NAME, max_behind_s=60.0)
 
 
-def test_a_promoted_model_obeys_a_pause_and_an_alarm(started, monkeypatch):
-    world = started()
-    good, challenger = snapshot(world), Challenger(world, monkeypatch)
-    replica = challenger.load()
+def challenger(world):
+    world.until(lambda: process(world) and challenger_of(process(world)), "it knows the challenger")
+    return challenger_of(process(world))
+
+
+def test_a_promoted_model_obeys_a_pause_and_an_alarm(started):
+    world = started(has_challenger=True)
+    good, store = snapshot(world), world.cluster.challenger.store
+    promote(world)
+    replica = challenger(world)
     world.target.reshard(3, dry_run=False)
     world.train_to(20, saved=True)
     world.target.pause("publishing")
@@ -328,22 +324,21 @@ def test_a_promoted_model_obeys_a_pause_and_an_alarm(started, monkeypatch):
     world.coordinator.holds.set_hold(None)
     world.replace_coordinator()
     restart_replica(world)
-    replica = challenger.load()
+    replica = challenger(world)
     settles_at(world, 10, replica)
     held = world.coordinator.job.publishing.others["other"]
-    assert pins(world, challenger.store) == [f"held-by-job_{held.epoch}"]
+    assert pins(world, store) == [f"held-by-job_{held.epoch}"]
     world.target.resume("publishing")
     settles_at(world, 40, replica)
-    assert pins(world, challenger.store) == []
+    assert pins(world, store) == []
 
 
-def test_a_model_that_is_removed_during_a_pause_leaves_no_checkpoint_behind(started, monkeypatch):
-    world = started()
+def test_a_model_that_is_removed_during_a_pause_leaves_no_checkpoint_behind(started):
+    world = started(has_challenger=True)
     world.train_to(10, saved=True)
-    challenger = Challenger(world, monkeypatch)
+    world.target.add_model(SOURCE, 0.0, new_columns=False)
     world.target.pause("publishing")
-    assert pins(world, challenger.store)
-    world.coordinator.models.change(lambda record: replace(record, live=""))
+    assert pins(world, world.cluster.challenger.store)
     world.target.remove_model("other")
-    assert pins(world, challenger.store) == []
+    assert pins(world, world.cluster.challenger.store) == []
     assert read_serving_record(world.cluster.store).held.others == {}
