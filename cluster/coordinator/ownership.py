@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import threading
 from contextlib import nullcontext
 from dataclasses import dataclass, replace
@@ -17,7 +18,7 @@ from trilith.ingest.sources.staged import staged
 from trilith.ingest.stream.events import live, recognise, retained
 from trilith.ps.store.names import retired_in
 from trilith.ps.store.retired import with_retired
-from trilith.ps.stream import stage_of
+from trilith.ps.stream import stage_at, stage_of
 from trilith.worker.heartbeat import Assignment
 from trilith.worker.metrics.progressive import carried_state
 
@@ -72,7 +73,8 @@ class Partitions:
     def names(self, known: Collection[str]) -> Sequence[str]:
         """Return the names of the partitions to train on now. `known` lists the names already in use."""
         found = self.names_in(self.stage, known)
-        return [*found, *sorted(self.uneven.difference(found))]
+        gone = sorted(self.uneven.difference(found))
+        return [*found, *(name for name in gone if stage_at({name: 1}) == self.stage)]
 
     def names_in(self, stage: Stage | None, known: Collection[str]) -> Sequence[str]:
         """Return the partitions of one stage (history or live), or all if None. Raises SourceError."""
@@ -174,6 +176,12 @@ class Ownership:
         """Record which partition names already have offsets, so that later assignments use the same names."""
         if not self._in_use.issuperset(positions):
             self._in_use |= {name for name in positions if pass_of(name) == 0}
+
+    def record_uneven(self, uneven: frozenset[str]) -> None:
+        """Record the partitions in which the shard leaders' offsets differ now. See Partitions.uneven."""
+        self._partitions.uneven = uneven
+        if not uneven.issubset(self._known):
+            self._polled_s = -math.inf
 
     def owned(self) -> dict[str, int]:
         """Return the worker that owns each partition."""

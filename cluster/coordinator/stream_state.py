@@ -10,7 +10,10 @@ from trilith.worker.metrics.heads import new_metrics
 from trilith.worker.state import WorkerState
 
 if TYPE_CHECKING:
+    from collections.abc import Sequence
+
     from trilith.ps.store.manifest import Manifest
+    from trilith.ps.stream import Positions
     from trilith.worker.metrics.progressive import ProgressiveMetrics
     from trilith.worker.metrics.spec import MetricsSpec
 
@@ -25,13 +28,13 @@ def state_in(manifest: Manifest) -> WorkerState | None:
 
 def uneven_partitions(manifest: Manifest) -> frozenset[str]:
     """Return the partitions for which a checkpoint's shards are at different stream offsets."""
-    reached = [chain.positions for chain in manifest.shards]
-    names = {name for positions in reached for name in positions}
-    return frozenset(
-        name_in_source(name)
-        for name in names
-        if len({positions.get(name, 0) for positions in reached}) > 1
-    )
+    return uneven_in([chain.positions for chain in manifest.shards])
+
+
+def uneven_in(reached: Sequence[Positions]) -> frozenset[str]:
+    """Return the partitions in which these shards' offsets differ. A missing offset is 0."""
+    differing = (item for other in reached[1:] for item in reached[0].items() ^ other.items())
+    return frozenset(name_in_source(name) for name, offset in differing if offset)
 
 
 def reset_metrics_notes(state: WorkerState | None, spec: MetricsSpec) -> list[str]:

@@ -11,6 +11,7 @@ from trilith.base.units import Routine
 from trilith.cluster.coordinator.leaders import live_processes
 from trilith.cluster.coordinator.memory import MemoryForecast
 from trilith.cluster.coordinator.pace import poll_s
+from trilith.cluster.coordinator.stream_state import uneven_in
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Mapping
@@ -152,6 +153,19 @@ class Supervisor:
         # Keep the previous status of processes that did not respond.
         late = {name: self.seen[name] for name in said.errors if name in self.seen}
         self.seen = {**late, **fit}
+        self._review_offsets(fit)
+
+    def _review_offsets(self, said: Mapping[str, ShardServerStatus]) -> None:
+        """Have workers read a deleted partition again if a replaced leader has lost some of its records."""
+        reached = [
+            status.positions
+            for led in self._job.leaders.all().values()
+            if (status := said.get(led.instance.name)) is not None
+            # During a rollback or resharding, some leaders already have another generation.
+            and (status.cursor and status.cursor.generation) == led.leader.generation
+        ]
+        if len(reached) == self._job.shards:
+            self._job.ownership.record_uneven(uneven_in(reached))
 
     def _review_leaders(self) -> None:
         job = self._job

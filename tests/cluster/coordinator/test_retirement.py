@@ -2,6 +2,7 @@
 
 import pytest
 
+from tests.cluster.coordinator.world import NEVER_S
 from trilith.base.errors import SpecError
 from trilith.cluster.coordinator.operations import retirement
 from trilith.cluster.coordinator.stream_state import state_in
@@ -88,6 +89,19 @@ def test_a_crash_while_offsets_move_loses_none(trained, victim, is_returning):
     list_only(world, *FILES)
     world.wait_for_leaders()
     world.finish_and_check()
+
+
+def test_a_replaced_leader_catches_up_on_a_deleted_file(make_world):
+    """Otherwise, the shards never reach the same offsets again, and no operation can pause the workers."""
+    world = make_world(lengths=dict.fromkeys(FILES, 10), checkpoint_every_s=NEVER_S)
+    world.start()
+    world.train_to(None)
+    list_only(world, B, C, D)
+    world.until(lambda: A not in world.coordinator.job.ownership.owned(), "nobody reads the file")
+    world.restart(world.leader(1))
+    world.scheduler.sleep(1.0)
+    assert world.target.create_snapshot("even").positions == dict.fromkeys(FILES, 10)
+    world.until(lambda: A not in world.coordinator.job.ownership.owned(), "it is dropped again")
 
 
 def test_an_empty_listing_retires_nothing(trained):
