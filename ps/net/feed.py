@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 
 from trilith.base.errors import (
     BlockError,
+    ForeignBlockError,
     NotLeadingError,
     PsError,
     ShardUnavailableError,
@@ -41,13 +42,17 @@ class FeedStatus:
 
 @dataclass
 class _Followed:
-    """The feed's state for one shard. `missed` is set until the updates from a pause have been delivered."""
+    """The feed's state for one shard. `missed` is set until the updates from a pause have been delivered.
+
+    live_base: The version of the last snapshot from a leader, which may include unpublished updates.
+    """
 
     leader: Leader | None
     source: FallbackSource
     watch: BlockPrefetcher
     after: Cursor | None = None
     missed: bool = False
+    live_base: Cursor | None = None
 
 
 class LeaderFeed:
@@ -134,16 +139,20 @@ class LeaderFeed:
         self._on_news()
 
     def read(self, shard: int, after_epoch: int, *, generation: int) -> list[Block]:
-        """Return a shard's updates after model version `after_epoch`. Blocks only just after a resume()."""
+        """Return a shard's updates after model version `after_epoch`. Blocks only just after a resume().
+
+        Raises ForeignBlockError if the reader may have updates that were lost with a leader.
+        """
         after = Cursor(after_epoch, generation)
         with self._changing:
             followed = self._shards[shard]
             followed.after = after
             if self._paused or self._closed:
                 return []
-        if followed.missed:
-            return self._missed(followed, after)
-        return followed.watch.take(after)
+        blocks = self._missed(followed, after) if followed.missed else followed.watch.take(after)
+        if blocks and after == followed.live_base and blocks[0].generation != generation:
+            raise ForeignBlockError(f"shard {shard}: the leader changed right after its snapshot")
+        return blocks
 
     def base(self, shard: int) -> Iterator[Block]:
         """Yield a full snapshot of a shard in pieces, from the checkpoint store or from the shard's leader.
@@ -154,11 +163,15 @@ class LeaderFeed:
         followed = self._shards[shard]
         source = followed.source
         pieces = source.base_of_leader() if followed.missed else source.base(beyond=followed.after)
+        from_leader, at = self._counts.bases_from_leader, None
         try:
             while not self._paused and not self._closed:
                 if (piece := next(pieces, None)) is None:
-                    followed.missed = False
+                    followed.missed, is_live = False, self._counts.bases_from_leader > from_leader
+                    with self._changing:  # the leader may have changed meanwhile
+                        self._shards[shard].live_base = at if is_live else None
                     return
+                at = piece.cursor
                 yield piece
         except NotLeadingError:
             self._look_up()
@@ -211,6 +224,7 @@ class LeaderFeed:
         followed = _Followed(leader, source, watch)
         if before is not None:
             followed.after, followed.missed = before.after, before.missed
+            followed.live_base = before.live_base
         watch.start(None if self._paused or followed.missed else followed.after)
         return followed
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from tests.cluster.coordinator.world import NEVER_S
+from tests.simulation.served import served_counts
 from trilith.base.errors import ShardUnavailableError
 
 if TYPE_CHECKING:
@@ -46,3 +47,21 @@ def test_heartbeats_of_a_replaced_worker_are_ignored(make_world: Callable[..., W
     world.until(lambda: job.ownership.live().get(0, replaced) != replaced, "its successor is up")
     assert not world.scheduler.until(lambda: job.members.worker(0).process == replaced, 3.0, 0.01)
     world.finish_and_check()
+
+
+def test_a_replica_drops_the_unpublished_updates_of_a_lost_leader(
+    make_world: Callable[..., World],
+) -> None:
+    """The leader's snapshot had them, and its successor starts from the same version without them."""
+    world = make_world(shards=1, replicas=1, checkpoint_every_s=NEVER_S, sync_interval_s=20.0)
+    lengths = world.stream.lengths
+    world.stream.limit = 10
+    world.start()
+    world.train_to(10)
+    instance = world.cluster.replica_instances[0]
+    world.restart(instance)
+    world.scheduler.sleep(2.0)
+    assert served_counts(instance.program.replica, lengths)
+    world.stream.limit = 0
+    world.restart(world.leader(0))
+    world.until(lambda: served_counts(instance.program.replica, lengths) == {}, "it has reloaded")
