@@ -124,6 +124,7 @@ def _serve(plan: Plan, options: FrozenOptions, *, plain: bool, quiet: bool) -> N
             reporter.notify,
             shared=config.is_multiprocess,
             buckets=buckets,
+            is_served=True,
         )
         with ExitStack() as ends:
             server: AnyServer | RowsServer

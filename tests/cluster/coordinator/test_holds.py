@@ -9,11 +9,13 @@ from tests.simulation.served import challenger_of, served_counts
 from tests.simulation.store import MemoryStore
 from tests.simulation.stream import expected_counts
 from trilith.base.errors import StoreUnavailableError
+from trilith.cluster.admin.offline.store import OfflineStore
 from trilith.cluster.coordinator.context import Hold
 from trilith.ps.store.catalog import CheckpointCatalog
 from trilith.ps.store.envelope import FileKind, seal_record
 from trilith.ps.store.names import SERVING
 from trilith.ps.store.serving_record import read_serving_record
+from trilith.tools.stored_model import load_stored_model
 
 LENGTHS = {"p": 80}
 
@@ -283,6 +285,22 @@ def test_pruning_keeps_the_checkpoint_of_a_pause_until_its_snapshot_is_saved(sta
     world.until(lambda: pins(world), "the snapshot is saved")
     restart_replica(world)
     settles_at(world, 10)
+
+
+def test_a_frozen_server_obeys_a_pause_and_other_readers_do_not(started, monkeypatch):
+    world, said = started(), []
+    world.target.pause("publishing")
+    world.train_to(40, saved=True)
+    monkeypatch.setattr(
+        OfflineStore, "at", lambda _: OfflineStore(world.cluster.store, world.scheduler)
+    )
+    for is_served, offset in ((False, 40), (True, 10)):
+        with world.scheduler.atomic():
+            model = load_stored_model(
+                world.cluster.plan, None, world.scheduler, said.append, is_served=is_served
+            )
+        assert serves(world, offset, model.replica)
+    assert len(said) == 1
 
 
 def test_the_record_has_the_released_format_while_the_job_publishes(started):
