@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 import threading
 from contextlib import nullcontext
 from dataclasses import dataclass, replace
@@ -181,7 +180,7 @@ class Ownership:
         """Record the partitions in which the shard leaders' offsets differ now. See Partitions.uneven."""
         self._partitions.uneven = uneven
         if not uneven.issubset(self._known):
-            self._polled_s = -math.inf
+            self._polled_s = None
 
     def owned(self) -> dict[str, int]:
         """Return the worker that owns each partition."""
