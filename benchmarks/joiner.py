@@ -12,17 +12,27 @@ The window holds 2 million impressions (short_*) or 100 million (long_*).
 *_event_us: CPU time per event, once the window is full. long_vs_short is their ratio.
 *_peak_mb: Peak resident memory of the process, including a restart.
 *_restart_us, *_disk_bytes: CPU time of that restart, and disk space, per waiting impression.
+
+With --restart, it instead fills a window with 20 million impressions (3 GB), evicts its files from the page cache,
+and opens the job in a new process, as `trilith join` does. Times run from the start of that process.
+
+first_example_s: Wall time until a new click and its impression have been read from the event log and have
+given an example. The impression is late, so that its window is closed.
+reloaded_s, reloaded_cpu_s: Wall and CPU time until all impressions are reloaded. peak_mb: Peak resident memory.
+It also checks that a click on the oldest impression, sent right after the restart, labels its example.
 """
 
 from __future__ import annotations
 
+import multiprocessing
+import os
 import resource
 import tempfile
 import threading
 import time
 from concurrent.futures import ProcessPoolExecutor
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -34,7 +44,10 @@ from trilith.base.clock import SystemClock
 from trilith.ingest.joiner.joiner import Joiner
 from trilith.ingest.joiner.process import JoinerProcess, JoinPlan
 from trilith.ingest.joiner.spec import JoinSpec, LabelSpec
+from trilith.ingest.log.streams import LogStreams
 from trilith.ingest.stream.events import EventChunk
+from trilith.job import load_job
+from trilith.job.opening.join import open_join
 from trilith.model.packed import pack
 from trilith.ps.stream import Span
 
@@ -42,10 +55,24 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
 
     from benchmarks.harness import Figures
+    from trilith.ingest.sink import EventSink
 
 _ROWS, _PER_REQUEST, _PER_ACTION = 8_192, 8, 10
 _STEP_US = 100
 _SLATE, _PER_CLICK, _SERVED_US = 50, 100, 10
+# At this interval, 20 million impressions fill a window of almost a day.
+_SPARSE_US = 4_000
+# An impression this long before the oldest one has a closed window, but is still accepted.
+_LATE_US = 600_000_000
+_JOB = """
+job: restart
+events: {path: events}
+join: {labels: {click: {window: WINDOW}}}
+source: {format: log, path: events/examples}
+label: {column: click}
+features: [{name: user, kind: categorical}]
+model: {kind: logistic}
+"""
 SPEC = JoinSpec(
     (
         LabelSpec("click", "click", 60_000_000),
@@ -251,13 +278,108 @@ def full_window(waiting: int, measured: int, *, has_statistics: bool) -> Figures
     }
 
 
+@dataclass(slots=True)
+class _Recorded:
+    """A sink that appends to another, and keeps the label of each request and item."""
+
+    sink: EventSink
+    labels: dict[tuple[str, int], int] = field(default_factory=dict)
+
+    @property
+    def last_sequence(self) -> int:
+        return self.sink.last_sequence
+
+    def append(self, records: pa.RecordBatch, sequence: int) -> None:
+        self.sink.append(records, sequence)
+        self.labels |= {
+            (row["request_id"], row["item"]): row["click"] for row in records.to_pylist()
+        }
+
+
+def _fill(job_file: Path, waiting: int) -> None:
+    """Log and join `waiting` impressions. One in a hundred has a click, but the first has none."""
+    rng = np.random.default_rng(0)
+    features = {name: rng.integers(0, 5_000, _ROWS) for name in ("user", "device", "brand")}
+    clicks = 0
+    with LogStreams(job_file.parent / "events", SystemClock()) as streams:
+        for begin in range(0, waiting, _ROWS):
+            at = np.arange(begin, begin + _ROWS)
+            shown = _served(at, at // _SLATE * _SLATE * _SPARSE_US, **features)
+            streams.stream("impressions").append(shown)
+            now = at[1::_PER_CLICK]
+            clicked = now + 1 - (now ** rng.random(len(now))).astype(np.int64)
+            acted = _served(clicked, now * _SPARSE_US, action=["click"] * len(now))
+            streams.stream("actions").append(acted)
+            clicks += len(now)
+    with open_join(load_job(job_file)) as plan, JoinerProcess(plan) as process:
+        while process.counts.impressions + process.counts.actions < waiting + clicks:
+            process.advance()
+        process.commit()
+
+
+def _resume(job_file: Path, waiting: int, began_s: float) -> Figures:
+    """Restart the joiner that _fill() saved. `began_s` is the monotonic time before this process started."""
+
+    def send(stream: str, number: int, at_us: int, **more: object) -> None:
+        streams.stream(stream).append(_served(np.array([number]), np.array([at_us]), **more))
+
+    def join_until(is_done: Callable[[], object]) -> float:
+        while not is_done():
+            process.advance()
+        return time.monotonic() - began_s
+
+    new, streams = 2 * waiting, LogStreams(job_file.parent / "events", SystemClock())
+    with streams, open_join(load_job(job_file)) as plan:
+        sink = _Recorded(plan.sink)
+        with JoinerProcess(replace(plan, sink=sink)) as process:
+            assert process.waiting == waiting  # noqa: S101
+            before = process.counts.actions
+            send("actions", 0, waiting * _SPARSE_US, action=["click"])
+            send("actions", new, -_LATE_US, action=["click"])
+            join_until(lambda: process.counts.actions == before + 2)
+            send("impressions", new, -_LATE_US, user=[1])
+            figures = {"first_example_s": join_until(lambda: sink.labels)}
+            assert sink.labels == {(str(new // _SLATE), new % 2_000): 1}  # noqa: S101
+            figures["reloaded_s"] = join_until(lambda: not process.is_reloading)
+            figures["reloaded_cpu_s"] = time.process_time()
+            join_until(lambda: ("0", 0) in sink.labels)
+            assert sink.labels["0", 0] == 1  # noqa: S101
+    return figures | {"peak_mb": resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * 1024 / 1e6}
+
+
+def cold_restart(waiting: int) -> Figures:
+    """Measure the restart of a joiner with at least `waiting` impressions, whose state is not in the page cache."""
+    waiting += -waiting % _ROWS
+    context = multiprocessing.get_context("spawn")
+    with tempfile.TemporaryDirectory(dir=Path.cwd()) as folder:
+        job_file = Path(folder, "job.yaml")
+        job_file.write_text(_JOB.replace("WINDOW", f"{waiting * _SPARSE_US // 1_000}ms"))
+        notify(f"saving {waiting:,} waiting impressions")
+        with ProcessPoolExecutor(1, context) as pool:
+            pool.submit(_fill, job_file, waiting).result()
+        files = [path for path in Path(folder).rglob("*") if path.is_file()]
+        notify(f"restarting from {sum(path.stat().st_size for path in files) / 1e6:,.0f} MB")
+        for path in files:
+            with path.open("rb") as file:
+                os.fsync(file.fileno())
+                os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
+        began_s = time.monotonic()
+        with ProcessPoolExecutor(1, context) as pool:
+            return pool.submit(_resume, job_file, waiting, began_s).result()
+
+
 def main() -> None:
-    """Compare a long label window with a short one."""
+    """Compare a long label window with a short one, or measure a restart."""
     options = parse_options(
-        __doc__, statistics="add 80 statistics and count-only records; needs 40 GB"
+        __doc__,
+        statistics="add 80 statistics and count-only records; needs 40 GB",
+        restart="measure only a restart with 20 million waiting impressions and a cold disk",
     )
     figures: Figures = {}
     million = 20_000 if options.quick else 1_000_000
+    if "restart" in options.flags:
+        finish(options, cold_restart(20 * million))
+        return
     for name, waiting in (("short", 2 * million), ("long", 100 * million)):
         notify(f"{waiting:,} waiting impressions")
         with ProcessPoolExecutor(1) as pool:

@@ -180,6 +180,11 @@ class JoinerProcess(Closing):
         return self._joiner.watermark_us
 
     @property
+    def is_reloading(self) -> bool:
+        """Whether some impressions from before the restart are not loaded yet."""
+        return self._joiner.is_reloading
+
+    @property
     def held_back_s(self) -> float:
         return self._inputs.held_back_s
 
