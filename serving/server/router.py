@@ -109,7 +109,7 @@ class ModelRouter:
         found = models.find(requested)
         response = models.live.describe(requested) if found is None else found.describe()
         shares = {name: models.split.shares.get(name, 0.0) for name in models.by_name}
-        shares[models.live.name] = 1.0 - sum(models.split.shares.values())
+        shares[models.live.name] = max(0.0, 1.0 - sum(models.split.shares.values()))
         for name in sorted(shares, key=lambda name: name != models.live.name):
             label = LIVE if name == models.live.name else CANDIDATE
             response.models.add(name=name, label=label, share=shares[name])

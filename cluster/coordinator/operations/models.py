@@ -17,7 +17,7 @@ from trilith.cluster.coordinator.reports import ServedModel, Trainer
 from trilith.serving.predict.inputs import input_fields
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable
+    from collections.abc import Iterable, Mapping
 
     from trilith.cluster.coordinator.coordinator import Coordinator
     from trilith.cluster.coordinator.operation_tracker import WaitReporter
@@ -287,11 +287,16 @@ def _check_columns(coordinator: Coordinator, model: FollowedModel, *, new_column
 
 
 def _check_shares(shares: dict[str, float]) -> None:
-    if any(not 0.0 <= share <= 1.0 for share in shares.values()) or sum(shares.values()) > 1.0:
+    if any(not 0.0 <= share <= 1.0 for share in shares.values()) or _rest(shares) < 0:
         reported = ", ".join(f"{name} {share:.4g}" for name, share in shares.items())
         raise SpecError(
             f"each traffic share must be from 0 to 1, and their sum at most 1; got {reported}"
         )
+
+
+def _rest(shares: Mapping[str, float]) -> float:
+    """Return the live model's share. It is rounded, because 0.33 + 0.56 + 0.11 exceeds 1 in floating point."""
+    return round(1.0 - sum(shares.values()), 9)
 
 
 def _check_known(names: list[str], name: str) -> None:
@@ -301,7 +306,7 @@ def _check_known(names: list[str], name: str) -> None:
 
 def _share(record: ServingRecord, name: str, label: str) -> float:
     if label == "live":
-        return 1.0 - sum(record.shares.values())
+        return max(0.0, _rest(record.shares))
     return record.shares.get(name, 0.0)
 
 
