@@ -1,0 +1,153 @@
+"""A job reports its progress through its history, and goes live only once a checkpoint holds all of it."""
+
+from types import SimpleNamespace
+
+import pytest
+
+from tests.simulation.threads import Lock
+from trilith.base.errors import FencedError, StoreUnavailableError
+from trilith.cluster.coordinator.context import Lifecycle
+from trilith.cluster.coordinator.history import HistoryProgress, HistorySwitch
+from trilith.ingest.errors import SourceError
+from trilith.ingest.sources.passes import name_in_pass
+
+HISTORY = "history@300000000/a"
+FIRST_US, UNTIL_US = 100_000_000, 300_000_000
+
+
+class Job:
+    """The parts of a coordinator that a switch uses."""
+
+    def __init__(self, scheduler, passes=1, live_us=UNTIL_US, store="store"):
+        self.clock, self.messages, self.times_us = scheduler, [], []
+        self.notify, self.lifecycle = self.messages.append, Lifecycle(self.messages.append)
+        self.plan = SimpleNamespace(store=store, train=SimpleNamespace(passes=passes))
+        self.is_in_history, self.has_read_all, self.skips = True, False, {}
+        self.counted, self.saved, self.error = {}, {}, None
+        self.ownership = self.members = self
+        self.operating = Lock()
+        self.first_us = {"history": FIRST_US, "live": live_us}
+        source = SimpleNamespace(until_us=UNTIL_US, stage=self.stage)
+        self.switch = HistorySwitch(self, source, self, self, self.operating)
+
+    def stage(self, name):
+        if self.first_us[name] == "unreadable":
+            raise SourceError(name, 0, "unreadable")
+        return SimpleNamespace(first_us=lambda: self.first_us[name])
+
+    def workers(self):
+        return {n: SimpleNamespace(event_ts_us=at) for n, at in enumerate(self.times_us)}
+
+    def merged(self):
+        return None
+
+    def wait_for(self, holds, timeout_s):
+        return self.clock.until(holds, timeout_s)
+
+    def commit_all(self):
+        if self.error is not None:
+            raise self.error
+        return SimpleNamespace(positions=self.saved)
+
+    def revoke(self, _skips, _state, *, stage):
+        self.is_in_history = stage != "live"
+
+    def run(self, seconds):
+        self.clock.spawn("history", self.switch.run)
+        self.clock.sleep(seconds)
+        return self
+
+
+@pytest.mark.parametrize(
+    ("share", "left_s", "text"),
+    [
+        (None, None, ""),
+        (0.999, None, ": 99 %"),
+        (0.5, 58.2, ": 50 %, live in about 59 s"),
+        (0.5, 60, ": 50 %, live in about 1 min"),
+        (0.5, 61, ": 50 %, live in about 2 min"),
+        (0.5, 3_599, ": 50 %, live in about 60 min"),
+        (0.5, 3_600, ": 50 %, live in about 1 h"),
+        (0.5, 86_399, ": 50 %, live in about 24 h"),
+        (0.5, 86_400, ": 50 %, live in about 1 d"),
+    ],
+)
+def test_the_share_is_rounded_down_and_the_time_up(share, left_s, text):
+    assert str(HistoryProgress(share, left_s)) == f"catching up with history{text}"
+
+
+def test_the_time_left_follows_the_speed_since_the_start_or_a_rollback(scheduler):
+    job = Job(scheduler).run(5.0)
+
+    def progress(*times_s):
+        scheduler.sleep(10.0)
+        job.times_us = [seconds * 1_000_000 for seconds in times_s]
+        found = job.switch.progress()
+        return pytest.approx((found.share, found.left_s), abs=0.01)
+
+    assert progress(0) == (None, None)
+    assert progress(140, 160, 0) == (0.25, None)
+    assert progress(150) == (0.25, None)
+    assert progress(200) == (0.5, 40)
+    assert progress(50) == (0, None)
+    assert progress(120) == (0.1, 90)
+    assert progress(900) == (1, 0)
+    job.is_in_history = False
+    assert job.switch.progress() is None
+
+
+def test_later_passes_are_measured_in_records(scheduler):
+    job = Job(scheduler, passes=4).run(1.0)
+    job.times_us = [2 * UNTIL_US]
+    job.counted = {HISTORY: 10, name_in_pass(HISTORY, 1): 10, name_in_pass(HISTORY, 2): 5}
+    assert job.switch.progress().share == 2.5 / 4
+
+
+@pytest.mark.parametrize(
+    ("live_us", "warnings"),
+    [(UNTIL_US, 0), (1, 0), (None, 0), ("unreadable", 0), (UNTIL_US + 1, 1)],
+)
+def test_a_gap_before_the_live_stream_is_reported_once(scheduler, live_us, warnings):
+    job = Job(scheduler, live_us=live_us).run(5.0)
+    assert ["are not trained on" in message for message in job.messages] == [True] * warnings
+
+
+@pytest.mark.parametrize(
+    ("store", "saved", "is_live"),
+    [
+        ("store", {}, False),
+        ("store", {HISTORY: 1}, True),
+        ("store", {HISTORY: 2}, True),
+        (None, {}, True),
+    ],
+)
+def test_the_job_goes_live_only_if_the_checkpoint_has_all_records(scheduler, store, saved, is_live):
+    job = Job(scheduler, store=store)
+    job.counted, job.saved = {HISTORY: 1, "history@300000000/empty": 0}, saved
+    assert not job.switch.step()
+    job.has_read_all = True
+    with job.operating:
+        assert not job.switch.step()
+    assert job.is_in_history
+    assert (job.switch.step(), job.is_in_history) == (is_live, not is_live)
+    assert not job.switch.step()
+
+
+@pytest.mark.parametrize("error", [StoreUnavailableError("down"), SourceError("live", 0, "down")])
+def test_a_switch_that_fails_is_reported_once_and_retried(scheduler, error):
+    job = Job(scheduler)
+    job.has_read_all, job.error = True, error
+    assert not job.switch.step()
+    job.run(3.0).error = None
+    scheduler.sleep(0.5)
+    failure, success = job.messages
+    assert "cannot start yet" in failure
+    assert "continuing with the live stream" in success
+
+
+def test_a_replaced_coordinator_stops_instead_of_switching(scheduler):
+    job = Job(scheduler)
+    job.has_read_all, job.error = True, FencedError("store", 1, 2)
+    (message,) = job.run(3.0).messages
+    assert "has taken over" in message
+    assert job.is_in_history

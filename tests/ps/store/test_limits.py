@@ -1,0 +1,304 @@
+"""Each limit of the store holds exactly: its last allowed value is accepted, and the next is not."""
+
+from dataclasses import replace
+
+import numpy as np
+import pytest
+
+from tests.ps.store.leases import LEASE_S, elsewhere, take
+from tests.ps.store.manifests import DESCRIPTION, chain, make_manifest
+from trilith.base.clock import ManualClock
+from trilith.base.errors import CorruptFileError, SpecError, StoreUnavailableError
+from trilith.ps.block.block import Cursor
+from trilith.ps.store import base_format, manifest, size_limit
+from trilith.ps.store.age import CheckpointAges, ages_by_stamps
+from trilith.ps.store.base_format import BaseFileSection, BaseTable, section_ends
+from trilith.ps.store.checkpoint_reader import bucket_windows
+from trilith.ps.store.compaction import runs_to_merge
+from trilith.ps.store.inventory import Inventory
+from trilith.ps.store.lease import current_holder
+from trilith.ps.store.lease_record import LeaseHolder, LeaseRecord, lease_in_force, read_leases
+from trilith.ps.store.manifest import ShardChain, decode_manifest, encode_manifest
+from trilith.ps.store.names import (
+    held_snapshot,
+    is_snapshot_name,
+    lease_name,
+    manifest_name,
+    merged_at,
+)
+from trilith.ps.store.opening import open_location
+from trilith.ps.store.resume import ThrottledProgress
+from trilith.ps.store.retention import plan
+from trilith.ps.store.rows import BucketRange, bucket_ranges
+from trilith.ps.store.settings import KeepSection
+
+SECOND_US = 1_000_000
+
+
+def stamped(*seconds):
+    """Return checkpoints with these timestamps, newest first, each with one base snapshot."""
+    epochs = range(len(seconds), 0, -1)
+    return [
+        make_manifest(epoch, [chain(0, epoch, ())], created_us=round(second * SECOND_US))
+        for epoch, second in zip(epochs, seconds, strict=True)
+    ]
+
+
+def planned(manifests, keep, now_s, size=10, **options):
+    by_cursor = {each.at: each for each in manifests}
+    inventory = Inventory({}, {(0, at): size for at in by_cursor}, by_cursor, by_cursor)
+    return plan(inventory, keep, now_us=round(now_s * SECOND_US), **options)
+
+
+def kept_ages(ages_s, keep, **options):
+    manifests = stamped(*(10_000 - age_s for age_s in ages_s))
+    gone = planned(manifests, keep, 10_000, **options).checkpoints
+    return [age_s for age_s, each in zip(ages_s, manifests, strict=True) if each.at not in gone]
+
+
+def test_clocks_may_differ_by_a_minute():
+    assert [*ages_by_stamps(stamped(160, 130), 100 * SECOND_US).values()] == [-60, -30]
+    assert ages_by_stamps(stamped(160.000001), 100 * SECOND_US) is None
+    assert ages_by_stamps(stamped(10, 70), 100 * SECOND_US) is not None
+    assert ages_by_stamps(stamped(10, 70, 70.000001), 100 * SECOND_US) is None
+
+
+def test_only_gaps_up_to_the_age_limit_add_to_an_age():
+    clock = ManualClock(50 * SECOND_US)
+    ages = CheckpointAges(clock)
+    own, *earlier = manifests = stamped(900, 100, 99.5, 89.5, 79, 85, 84)
+    clock.advance_s(3.0)
+    ages.record(own)
+    clock.advance_s(2.0)
+    assert [*ages.ages(manifests, 10.0).values()] == [2, 5, 5.5, 15.5, 15.5, 15.5, 16.5]
+    assert ages.ages(earlier, 10.0)[earlier[0].at] == 5
+    ages.forget(earlier)  # a listing from before the newest checkpoint
+    assert len(ages) == 1
+
+
+@pytest.mark.parametrize(("most_bytes", "kept"), [(19, 1), (20, 2), (29, 2), (30, 3)])
+def test_checkpoints_may_fill_the_size_limit_exactly(most_bytes, kept):
+    assert len(kept_ages([0, 1, 2, 3], KeepSection(bytes=most_bytes))) == kept
+
+
+def test_a_snapshot_or_an_expired_checkpoint_does_not_end_the_search_for_others_to_keep():
+    assert kept_ages([0, 1, 2, 3], KeepSection(3), pinned=[Cursor(3, 1)]) == [0, 1, 2]
+    assert kept_ages([0, 50, 5, 10, 11], KeepSection(age_s=10.0)) == [0, 5, 10]
+
+
+def test_only_kept_checkpoints_of_uncertain_age_are_doubtful():
+    manifests, keep = (
+        stamped(2_000, 1_100.5, 1_100, 1_090, 1_089, 500, 400),
+        KeepSection(6, age_s=10.0),
+    )
+    assert planned(manifests, keep, 1_100).doubtful == 3
+    assert planned(manifests, keep, 1_100, pinned=[manifests[5].at]).doubtful == 2
+    assert planned(manifests, KeepSection(6), 1_100).doubtful == 0
+
+
+def test_history_gaps_double_up_to_a_quarter_of_the_history():
+    keep = KeepSection(1, history_s=64.0)
+    assert kept_ages(range(100), keep) == [0, 1, 2, 4, 8, 16, 32, 48, 64]
+    assert kept_ages(range(9), keep) == [0, 1, 2, 4, 8]
+    assert kept_ages(range(0, 900, 100), keep) == [0, 100, 200, 300, 400]
+
+
+@pytest.mark.parametrize(("size", "kept"), [(16 << 20, 8), ((16 << 20) + 1, 7), (1 << 30, 2)])
+def test_the_first_128_mib_and_two_of_six_copies_are_kept(size, kept):
+    assert len(kept_ages(range(9), KeepSection(copies=6), size=size)) == kept
+
+
+@pytest.mark.parametrize(
+    ("copies", "kept"),
+    [(9, [0, 10, 12, 100, 1_000]), (8, [0, 10, 100, 1_000]), (7, [0, 10, 1_000]), (6, [0, 1_000])],
+)
+def test_thinning_drops_the_checkpoint_with_the_closest_neighbors_first(copies, kept):
+    manifests = stamped(*(10_000 - age_s for age_s in (0, 10, 11, 12, 100, 1_000)))
+    by_cursor = {each.at: each for each in manifests}
+    inventory = Inventory({}, {(0, at): 1 << 30 for at in by_cursor}, by_cursor)
+    found = size_limit.within_copies(inventory, {*by_cursor}, (), copies, lambda _: {*by_cursor})
+    ages_s = sorted(10_000 - by_cursor[at].created_us // SECOND_US for at in found)
+    assert ages_s == kept
+
+
+def test_the_eight_newest_lease_records_are_kept():
+    (newest,) = stamped(0)
+    inventory = Inventory(manifests={newest.at: newest}, fencing_tokens=tuple(range(1, 11)))
+    assert plan(inventory, KeepSection(), now_us=0).leftovers == (lease_name(1), lease_name(2))
+
+
+@pytest.mark.parametrize(
+    ("blocks", "most_bytes", "runs"),
+    [
+        ([1, 1, 1, 9], 3, [3, 1]),
+        ([1, 1, 1, 9], 2, [1, 2, 1]),
+        ([-4, 1, 1, 9], 99, [3, 1]),
+        ([-5, 1, 1, 9], 99, [1, 2, 1]),
+        ([5, 1, 1, 9], 99, [3, 1]),
+        ([1, -1, 9], 99, [1, 1, 1]),
+    ],
+)
+def test_a_run_of_blocks_fits_its_memory_and_grows_a_merged_block_by_half(blocks, most_bytes, runs):
+    """Negative sizes are those of merged blocks."""
+    cursors = [Cursor(epoch, 1) for epoch in range(len(blocks))]
+    cursors = [merged_at(at) if size < 0 else at for at, size in zip(cursors, blocks, strict=True)]
+    found = runs_to_merge(ShardChain(0, None, tuple(cursors)), [*map(abs, blocks)], most_bytes)
+    assert [len(run) for run in found] == runs
+    assert [at for run in found for at in run] == cursors
+
+
+def test_a_section_is_halved_only_if_it_exceeds_4_mib():
+    rows = np.full(1_024, 64.0)
+    assert section_ends(rows, 64, 0, 1_024) == [1_024]
+    rows[700] += 1
+    assert section_ends(rows, 64, 0, 1_024) == [512, 1_024]
+    assert section_ends(rows, 1 << 20, 4, 8) == [5, 6, 7, 8]
+
+
+@pytest.mark.parametrize(("width", "state_width"), [(1, 0), (3, 5)])
+def test_a_stored_row_has_an_id_a_time_and_its_floats(width, state_width):
+    size = np.dtype([("", "u8"), ("", "u4"), ("", "f4", (width + state_width,))]).itemsize
+    assert base_format.row_bytes(width, state_width) == size
+    assert base_format.section_bytes(16, width, state_width) == 16 * size
+
+
+def test_the_rows_of_a_bucket_range_are_estimated_from_its_sections():
+    sections = BaseFileSection(0, 256, 512, 0, 0, b""), BaseFileSection(256, 1_024, 768, 0, 0, b"")
+    table = BaseTable(1, 0, sections)
+    ranges = (0, 1_024), (10, 20), (250, 260), (300, 301)
+    assert [table.rows_between(*buckets) for buckets in ranges] == [1_280, 20, 16, 1]
+
+
+@pytest.mark.parametrize(
+    ("size", "memory", "windows"),
+    [(0, 9, 1), (9, 9, 1), (10, 9, 2), (3, 0, 3), (1 << 40, 1, 1_024)],
+)
+def test_a_checkpoint_is_read_in_as_few_windows_as_fit(size, memory, windows):
+    assert len(list(bucket_windows(size, memory))) == windows
+
+
+def test_there_are_1_to_1024_shards_whose_buckets_do_not_overlap():
+    assert (len(bucket_ranges(1)), len(bucket_ranges(1_024))) == (1, 1_024)
+    for shards in (0, 1_025):
+        with pytest.raises(SpecError, match="use 1 to 1,024 shards"):
+            bucket_ranges(shards)
+    others = (0, 5), (0, 6), (6, 7), (8, 20), (9, 20)
+    assert [BucketRange(5, 9).touches(BucketRange(*other)) for other in others] == [0, 1, 1, 1, 0]
+
+
+def decoded(made):
+    return decode_manifest(encode_manifest(made), manifest_name(made.at))
+
+
+@pytest.mark.parametrize(("seed", "other"), [(-(1 << 63), 0), ((1 << 64) - 1, 1)])
+def test_a_manifest_holds_any_64_bit_seed_and_the_first_epoch(seed, other):
+    made = make_manifest(2, [chain(0, None, [other, 2])])
+    made = replace(
+        made, description=replace(DESCRIPTION, seed=seed, recipe="{}"), skips={"p": ((0, 1),)}
+    )
+    assert decoded(made) == made
+    with pytest.raises(CorruptFileError, match="is empty"):
+        decoded(replace(made, skips={"p": ((1, 1),)}))
+
+
+def test_a_chain_has_a_limited_number_of_blocks(monkeypatch):
+    monkeypatch.setattr(manifest, "_MOST_BLOCKS", 4)
+    assert decoded(make_manifest(9, [chain(0, None, [1, 2, 5, 6])]))
+    with pytest.raises(CorruptFileError, match="limit of 4"):
+        decoded(make_manifest(9, [chain(0, None, [1, 2, 5, 6, 7])]))
+
+
+def test_a_manifest_does_not_grow_with_consecutive_blocks():
+    short, long = (make_manifest(100, [chain(0, 1, range(2, end))]) for end in (3, 100))
+    assert len(encode_manifest(short)) == len(encode_manifest(long))
+
+
+def test_a_checkpoint_holds_a_model_only_if_all_shards_have_files_and_something_was_trained():
+    empty = replace(make_manifest(1), positions={"p": 0}, rows={"default": 0})
+    assert (empty.holds_all_shards, empty.holds_model) == (True, False)
+    assert replace(empty, positions={"p": 1}).holds_model
+    assert replace(empty, rows={"default": 1}).holds_model
+    assert not make_manifest(1, [chain(0, 1, ()), chain(1, None, ())]).holds_model
+    assert not make_manifest(1, []).holds_all_shards
+
+
+def test_a_snapshot_name_has_up_to_100_characters_even_for_a_long_job_name():
+    assert [is_snapshot_name(name) for name in ("a" * 100, "a" * 101, "a.tmp-1")] == [
+        True,
+        False,
+        False,
+    ]
+    assert held_snapshot("j" * 99, Cursor(7, 1)) == f"held-by-{'j' * 64}_7"
+    assert is_snapshot_name(held_snapshot("a.tmp-1", Cursor(10**12 - 1, 1)))
+
+
+def test_progress_is_reported_every_two_seconds():
+    clock, lines = ManualClock(SECOND_US), []
+    progress = ThrottledProgress("loading", lines.append, clock)
+    for done in range(1, 13):
+        clock.advance_s(0.5)
+        progress.record(done, 10)
+    clock.advance_s(2.0)
+    progress.record(1, 0)
+    assert lines == ["loading: 40%", "loading: 80%", "loading: 100%", "loading: 100%"]
+
+
+def test_a_lease_is_rewritten_after_a_fifteenth_of_its_time_and_expires_on_time(tmp_path, clock):
+    store, holder = open_location(str(tmp_path)), elsewhere()
+    assert current_holder(store, clock.now_us()) is None
+    with take(store, clock, holder) as lease:
+        taken_us = clock.now_us()
+        for step_us, renewed_us in ((1_999_999, 0), (1, 2_000_000), (1, 2_000_000)):
+            clock.time_us += step_us
+            lease.renew()
+            assert read_leases(store)[0].renewed_us == taken_us + renewed_us
+        end_us = taken_us + 2_000_000 + int(LEASE_S * SECOND_US)
+        assert (current_holder(store, end_us - 1), current_holder(store, end_us)) == (holder, None)
+        assert lease_in_force(store, end_us - 1).holder == holder
+        assert lease_in_force(store, end_us) is None
+    assert current_holder(store, clock.now_us()) is None
+
+
+@pytest.mark.parametrize(
+    ("where", "locked", "lock", "in_time", "expired"),
+    [
+        ("here", True, "free", False, False),
+        ("here", True, "unknown", True, True),
+        ("here", False, "free", True, False),
+        ("dead", True, "held", False, False),
+        ("dead", False, "unknown", False, False),
+        ("container", True, "held", True, True),
+        ("container", True, "unknown", True, False),
+        ("container", False, "held", True, False),
+    ],
+)
+def test_the_lock_decides_only_if_the_holder_took_it(where, locked, lock, in_time, expired):
+    holder = LeaseHolder.of_this_process("job")
+    changes = {
+        "here": {},
+        "dead": {"started": holder.started + 1},
+        "container": {"namespace": "other"},
+    }
+    record = LeaseRecord(1, replace(holder, **changes[where]), 0, 0, 10, locked)
+    assert (record.is_in_force(9, lock=lock), record.is_in_force(10, lock=lock)) == (
+        in_time,
+        expired,
+    )
+
+
+@pytest.mark.parametrize("lost", [15, 16])
+def test_a_lease_is_attempted_16_times(tmp_path, clock, monkeypatch, lost):
+    store = open_location(str(tmp_path))
+    create, races = store.create, iter(range(lost))
+    monkeypatch.setattr(
+        store,
+        "create",
+        lambda name, data: (
+            not (name.startswith("claims") and next(races, None) is not None) and create(name, data)
+        ),
+    )
+    if lost == 15:
+        take(store, clock).release()
+    else:
+        with pytest.raises(StoreUnavailableError, match="16 other processes in a row"):
+            take(store, clock)

@@ -1,0 +1,183 @@
+"""A warm start copies what fits the new job, resets the rest, and says which is which."""
+
+from dataclasses import replace
+
+import numpy as np
+import pytest
+
+from tests.ps.store.blocks_by_hand import make_block, table_delta
+from tests.ps.store.manifests import DESCRIPTION, make_manifest
+from tests.ps.store.models import DENSE, TABLES, specs
+from trilith.ps.block.block import DenseDelta
+from trilith.ps.optimizers import AdaGrad, Sgd
+from trilith.ps.store.compatibility import differences
+from trilith.ps.store.description import describe
+from trilith.ps.store.migration import padded
+from trilith.ps.store.reset_filter import ResetFilter, filter_for, resettable
+from trilith.ps.store.transfer import TransferFilter, transfer_differences
+
+DEFAULT, LAYER = DESCRIPTION.tables["default"], DESCRIPTION.dense["mlp.w"]
+USER, AGE, BOTH = DESCRIPTION.features
+STORED = replace(DESCRIPTION, features=(USER, AGE, replace(BOTH, in_use=True)))
+
+
+def changed(tables=None, dense=None, **fields):
+    """Return the stored model with some parts replaced, or removed if they are None."""
+    tables, dense = (
+        {name: part for name, part in {**parts, **(changes or {})}.items() if part is not None}
+        for parts, changes in ((STORED.tables, tables), (STORED.dense, dense))
+    )
+    return replace(STORED, tables=tables, dense=dense, **fields)
+
+
+@pytest.mark.parametrize(
+    ("job", "reset", "lines"),
+    [
+        (STORED, set(), []),
+        (
+            changed({"bias": None}),
+            {"bias"},
+            ["not copied, because the job does not have them: bias"],
+        ),
+        (
+            changed(dense={"mlp.w": None}),
+            {"mlp.w"},
+            ["not copied, because the job does not have them: mlp.w"],
+        ),
+        (
+            changed({"default": replace(DEFAULT, slots={2: "kept 60 s"})}, features=(USER, AGE)),
+            {"both"},
+            ["not copied, because the job does not have them: both"],
+        ),
+        (
+            changed({"default": replace(DEFAULT, slots={2: "kept 60 s"})}, features=None),
+            {"default.1"},
+            ["not copied, because the job does not have them: default.1"],
+        ),
+        (
+            changed(features=(USER, replace(AGE, name="years", settings=()), STORED.features[2])),
+            {"age"},
+            ["not copied, because the job does not have them: age"],
+        ),
+        (
+            changed(
+                {"default": replace(DEFAULT, width=4, optimizer="sgd", slots={1: "y", 2: "y"})}
+            ),
+            {"default"},
+            ["reset: default: a row has 4 weights in the job, 8 in the store"],
+        ),
+        (
+            changed({"default": replace(DEFAULT, width=9)}),
+            {"default"},
+            ["reset: default: a row has 9 weights in the job, 8 in the store"],
+        ),
+        (
+            changed(dense={"mlp.w": replace(LAYER, shape=(4, 3))}),
+            {"mlp.w"},
+            [
+                "reset: mlp.w: its inputs or its shape have changed: [4, 3] in the job, [4, 2] in the store"
+            ],
+        ),
+        (
+            changed(
+                {"default": replace(DEFAULT, optimizer="sgd")},
+                {"mlp.w": replace(LAYER, optimizer="ada")},
+            ),
+            set(),
+            [
+                "optimizer state reset: default: the optimizer is sgd in the job, adagrad in the store",
+                "optimizer state reset: mlp.w: the optimizer is ada in the job, adam in the store",
+            ],
+        ),
+    ],
+)
+def test_each_part_that_is_not_copied_whole_is_reported_once(job, reset, lines):
+    found = transfer_differences(STORED, job, ())
+    assert (found.reset, found.reported()) == (reset, lines)
+    if reset:
+        assert transfer_differences(STORED, job, reset).reported() == []
+
+
+@pytest.mark.parametrize("settings", ["kept 30 s", "kept 90 s"])
+def test_other_settings_of_a_copied_slot_are_reported(settings):
+    job = changed({"default": replace(DEFAULT, slots={**DEFAULT.slots, 2: settings})})
+    (line,) = transfer_differences(STORED, job, ()).reported()
+    assert line.endswith(f"{settings}; previously kept 60 s")
+    assert transfer_differences(STORED, job, ["user"]).reported() == []
+
+
+def test_the_state_of_a_recommender_is_rebuilt_with_one_note():
+    stored = replace(STORED, tables={"@neighbors": DEFAULT, **STORED.tables})
+    job = changed({"@neighbors": replace(DEFAULT, width=1, optimizer="other"), "bias": None})
+    found = transfer_differences(stored, job, ())
+    assert (found.reset, found.new_state) == ({"bias"}, {})
+    assert "only the ranker is copied" in found.changed[0]
+    assert (
+        "width is 1 in the job, 8 in the store (set by model.neighbors"
+        in differences(stored, job)[0]
+    )
+
+
+def test_a_warm_start_keeps_weights_but_no_stream_state_and_no_other_optimizers_state():
+    stored = replace(make_manifest(1), description=describe(specs(1)))
+    tables = (TABLES[0], replace(TABLES[1], rule=AdaGrad()))
+    spec = replace(
+        specs(1, "new")[0], tables=tables, dense=(replace(DENSE[0], optimizer=Sgd()), DENSE[1])
+    )
+    rng = np.random.default_rng(0)
+    rows = {
+        table.name: table_delta(rng, (table.width, table.state_width), [1, 2]) for table in TABLES
+    }
+    layer = DenseDelta(
+        np.ones((3, 2), np.float32), np.ones(DENSE[0].optimizer.state_width(6), np.float32)
+    )
+    block = replace(make_block(1, rows), dense=dict.fromkeys(("layer.0", "layer.1"), layer))
+    transfer = TransferFilter(stored, [spec], {"unused"})
+    copy = transfer.block(block)
+    assert (copy.model, copy.event_ts_us, copy.pushes_applied, copy.pushes_repeated) == (
+        "new",
+        0,
+        0,
+        0,
+    )
+    assert copy.positions == copy.owners == copy.filters == copy.counters == {}
+    assert copy.tables.keys() == {"factors", "linear"}
+    assert copy.tables["factors"] is rows["factors"]
+    assert copy.tables["linear"].weights is rows["linear"].weights
+    assert (copy.tables["linear"].state.shape, transfer.shape("linear", 1, 2)) == ((2, 1), (1, 1))
+    assert transfer.shape("factors", 9, 5) == (9, 5)
+    assert (copy.dense["layer.0"].state.size, copy.dense["layer.1"]) == (0, layer)
+
+
+def test_a_reset_slot_loses_its_rows_and_its_removals():
+    rng, last = np.random.default_rng(0), 65_535 << 48
+    reset = ResetFilter(["a.b.65535", "a.b.65536", "a.b.x", "7"])
+    for fids, removed in (([1, last], [2]), ([1], [2, last])):
+        rows = reset.rows("a.b", table_delta(rng, (1, 0), fids, removed))
+        assert (rows.fids.tolist(), rows.removed.tolist()) == ([1], [2])
+    rows = table_delta(rng, (1, 0), [1], [2])
+    assert reset.rows("a.b", rows) is rows
+
+
+def test_only_a_changed_job_rewrites_its_checkpoint():
+    stored = replace(make_manifest(1), description=describe(specs(2)))
+    assert not filter_for(stored, specs(2)).changes_anything
+    assert filter_for(stored, specs(2), ["linear"]).changes_anything
+    assert ResetFilter(widths={"linear": 2}).changes_anything
+    assert ResetFilter(reslices=True).changes_anything
+    assert resettable(STORED) == {
+        "user",
+        "age",
+        "both",
+        "default",
+        "default.1",
+        "default.2",
+        "bias",
+        "mlp.w",
+    }
+
+
+def test_the_rows_of_earlier_releases_are_padded_with_zeros_at_the_end():
+    rows = table_delta(np.random.default_rng(0), (2, 0), [1, 2])
+    assert padded(rows, 2) is padded(rows, 1) is rows
+    assert padded(rows, 3).weights.tolist() == [[*row, 0] for row in rows.weights.tolist()]

@@ -1,0 +1,166 @@
+"""Compaction and pruning start exactly at their thresholds, and retry on schedule. Time is simulated."""
+
+from dataclasses import replace
+
+import pytest
+
+from tests.ps.store.blocks_by_hand import random_chain
+from tests.ps.store.leases import elsewhere, take
+from tests.ps.store.manifests import DESCRIPTION
+from tests.ps.store.models import commit
+from tests.simulation.environment import simulation
+from tests.simulation.store import MemoryStore
+from trilith.base.errors import StoreError
+from trilith.ps.block.block import Cursor
+from trilith.ps.block.codec import encoded_parts
+from trilith.ps.store import maintenance
+from trilith.ps.store.catalog import CheckpointCatalog
+from trilith.ps.store.maintenance import Maintenance, MaintenancePolicy
+from trilith.ps.store.manifest import ShardChain
+from trilith.ps.store.settings import CompactSection, KeepSection
+from trilith.ps.store.writer import StoreWriter, WrittenEpoch
+
+FIRST = replace(random_chain(0, 1)[0], shard=0, generation=1, after=None)
+
+
+def block(epoch):
+    return replace(FIRST, epoch=epoch, after=Cursor(epoch - 1, int(epoch > 1)))
+
+
+BLOCK_BYTES = sum(map(len, encoded_parts(block(1))))
+
+
+class Saved:
+    """A store whose blocks all have the same rows, and its maintenance."""
+
+    def __init__(self, scheduler, **policy):
+        self.scheduler, self.store, self.epoch, self.kept = scheduler, MemoryStore(scheduler), 0, []
+        lease = take(self.store, scheduler)
+        chains = [ShardChain(0, None, ())]
+        self.writer = StoreWriter(self.store, lease, "m", DESCRIPTION, chains, clock=scheduler)
+        self.maintenance = Maintenance(
+            self.store,
+            self.writer,
+            MaintenancePolicy(**policy),
+            clock=scheduler,
+            on_kept=self.kept.append,
+        )
+        self.maintenance.start()
+        scheduler.sleep(1.0)
+
+    def save(self, count):
+        """Commit checkpoints a second apart, and return the number of blocks in the chain after each."""
+        lengths = []
+        for _ in range(count):
+            self.epoch += 1
+            self.maintenance.record(commit(self.writer, self.store, [block(self.epoch)]))
+            self.scheduler.sleep(1.0)
+            lengths.append(len(self.writer.chains[0].blocks))
+        return lengths
+
+    def epochs(self):
+        return [info.at.epoch for info in CheckpointCatalog(self.store).checkpoints()]
+
+
+@pytest.fixture
+def saved():
+    with simulation(0) as scheduler:
+        yield lambda **policy: Saved(scheduler, **policy)
+
+
+def test_compaction_starts_at_the_number_of_blocks_and_is_followed_by_pruning(saved):
+    job = saved(compact_after=CompactSection(blocks=3), keep=KeepSection(1))
+    assert job.save(7) == [1, 2, 0, 1, 2, 0, 1]
+    assert (job.epochs(), job.maintenance.compacting) == ([6, 7], False)
+
+
+@pytest.mark.parametrize(("extra", "lengths"), [(0, [1, 0, 1, 0]), (1, [1, 2, 0, 1])])
+def test_compaction_starts_at_the_least_size(saved, extra, lengths):
+    assert saved(compact_least_bytes=2 * BLOCK_BYTES + extra).save(4) == lengths
+
+
+def test_compaction_starts_when_the_blocks_reach_their_share_of_the_base(saved):
+    job = saved(compact_least_bytes=1, compact_after=CompactSection(share=3.0))
+    assert job.save(1) == [0]
+    (base,) = job.store.list("bases")
+    blocks = -(-3 * base.size // BLOCK_BYTES)
+    assert job.save(2 * blocks) == [*range(1, blocks), 0] * 2
+
+
+def test_pruning_runs_every_30_checkpoints_and_reports_the_oldest_offsets(saved):
+    job = saved(keep=KeepSection(2))
+    for count, stored in ((29, 29), (1, 2), (29, 31), (1, 2)):
+        job.save(count)
+        assert job.maintenance.stored.checkpoints == stored
+        job.maintenance.prune_now(dry_run=True)
+    assert job.kept == [{}, FIRST.positions, FIRST.positions]
+    assert job.maintenance.stored.bytes == sum(info.size for info in job.store.list())
+
+
+def test_failures_are_retried_after_1_to_60_seconds_and_a_success_resets_the_delay(
+    saved, monkeypatch
+):
+    job, attempts_s = saved(prune_checkpoints=1), []
+
+    def failing(*_, **__):
+        attempts_s.append(job.scheduler.monotonic_s())
+        raise StoreError("down")
+
+    for _ in range(2):
+        attempts_s.clear()
+        with monkeypatch.context() as patch:
+            patch.setattr(maintenance, "prune", failing)
+            job.save(1)
+            job.scheduler.sleep(200.0)
+        assert job.maintenance.error == "pruning failed: down"
+        assert [round(at_s - attempts_s[0]) for at_s in attempts_s] == [
+            0,
+            1,
+            3,
+            7,
+            15,
+            31,
+            63,
+            123,
+            183,
+        ]
+        job.scheduler.sleep(60.0)
+        assert job.maintenance.error is None
+    assert sum("it will be retried" in event for event in job.scheduler.events) == 2
+
+
+def test_a_writer_that_was_replaced_stops_its_maintenance(saved):
+    job = saved(prune_checkpoints=1, keep=KeepSection(1))
+    job.save(1)
+    manifest = commit(job.writer, job.store, [block(2)])
+    take(job.store, job.scheduler, elsewhere(), takeover=True)
+    job.maintenance.record(manifest)
+    job.scheduler.sleep(100.0)
+    assert "failed" not in job.maintenance.error
+    assert job.epochs() == [1, 2]
+
+
+def test_checkpoints_of_uncertain_age_are_reported_once(saved, monkeypatch):
+    job = saved(prune_checkpoints=1, keep=KeepSection(age_s=100.0))
+    job.save(2)
+    now_us = job.scheduler.now_us
+    monkeypatch.setattr(job.scheduler, "now_us", lambda: now_us() + 10**9)
+    job.save(3)
+    (warning,) = (event for event in job.scheduler.events if "appear older" in event)
+    assert "keeping 2 checkpoint(s)" in warning
+    job.scheduler.sleep(100.0)
+    job.save(1)
+    assert job.epochs() == [6]
+
+
+def test_the_event_time_of_a_checkpoint_goes_back_only_on_request(saved):
+    job = saved()
+    assert job.writer.commit(WrittenEpoch({}, 0, 0)).event_ts_us == 0
+    for epoch, event_ts_us in ((1, 9), (2, 5)):
+        made = commit(
+            job.writer, job.store, [replace(block(epoch), event_ts_us=event_ts_us)], b"state"
+        )
+        assert made.event_ts_us == event_ts_us  # all shards wrote, as in a rollback
+    repeated = job.writer.commit(WrittenEpoch({}, 0, 3))
+    assert (repeated.event_ts_us, repeated.worker) == (5, b"state")
+    assert job.writer.commit(WrittenEpoch({}, 0, 4, event_ts_us=2)).event_ts_us == 2

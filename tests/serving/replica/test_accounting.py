@@ -1,0 +1,198 @@
+"""A replica's counters, ages and memory figures have the right values."""
+
+import copy
+import os
+import pickle
+from dataclasses import replace
+
+import numpy as np
+import pytest
+
+from tests.serving.blocks import MODEL, TABLE, DictStore, block, delta, fids
+from trilith.base.clock import ManualClock
+from trilith.base.errors import BlockGapError, ForeignBlockError, TableFullError
+from trilith.ps.optimizers import Sgd
+from trilith.ps.table import SlotPolicy, TableSpec
+from trilith.serving.replica import shard_tables
+from trilith.serving.replica.encoding import Encoding
+from trilith.serving.replica.follower import replica_status
+from trilith.serving.replica.freshness import ModelVersion, ShardVersion, StalenessWindow
+from trilith.serving.replica.replica import Replica
+from trilith.serving.replica.row_memory import lines_for, most_used
+from trilith.serving.replica.row_store import RowChanges, ServingTable, TableStore, TableStores
+from trilith.serving.replica.shard_tables import ShardTables
+
+SPEC = TableSpec(TABLE, 2, Sgd(), capacity_rows=1_000)
+
+
+def write(store, ids, value=1.0, last_seen_s=0):
+    weights = np.full((len(ids), 2), value, np.float32)
+    store.upsert(fids(*ids), weights, np.full(len(ids), last_seen_s, np.uint32))
+
+
+def test_only_new_incremental_updates_count_as_synced_and_as_stale():
+    clock = ManualClock(10_000_000)
+    replica, changes = Replica(MODEL, {TABLE: DictStore}, clock), []
+    replica.when_changed(changes.append)
+    status = replica_status("here", replica, None, "no leader")
+    assert (status.rows, status.newest_event_ts_us, status.last_error) == (0, None, "no leader")
+    assert replica.apply(block(1, {1: 1.0}, base=True, ingest_us=0))
+    second = block(2, {2: 1.0, 3: 1.0}, ingest_us=7_500_000)
+    assert [replica.apply(each) for each in (second, second, block(1, base=True))] == [1, 0, 0]
+    size_bytes = replica.synced.size_bytes
+    assert replica.apply(block(3, {4: 1.0, 5: 1.0}))
+    stats = replica.stats()
+    assert (stats.blocks_applied, stats.blocks_ignored, stats.rows, len(changes)) == (3, 2, 5, 3)
+    assert (replica.blocks_applied, replica.synced.updates, replica.synced.rows) == (3, 2, 4)
+    assert replica.synced.size_bytes == 2 * size_bytes > 0
+    assert (stats.staleness.blocks, replica.staleness_by_shard()) == (1, {0: 2.5})
+    assert replica_status("here", replica, None).newest_event_ts_us == 3_000_000
+    replica.when_changed(changes.append)
+    assert len(changes) == 4
+
+
+def test_a_gap_or_a_wrong_shard_is_named_with_its_numbers():
+    replica = Replica(MODEL, {TABLE: DictStore}, ManualClock())
+    with pytest.raises(BlockGapError) as first:
+        replica.apply(block(5))
+    replica.apply(block(5, base=True))
+    with pytest.raises(BlockGapError) as second:
+        replica.apply(block(9))
+    assert (str(first.value), str(second.value)) == (
+        str(BlockGapError(0, 1, 5)),
+        str(BlockGapError(0, 6, 9)),
+    )
+    for shard in (-1, 1):
+        with pytest.raises(ForeignBlockError, match=r"has shards 0 to 0$"):
+            replica.apply(block(6, shard=shard))
+    for pieces, why in (
+        ([], "an empty"),
+        ([block(6)], "expected"),
+        ([block(6, base=True, model="a")], "expected"),
+    ):
+        with pytest.raises(ForeignBlockError, match=why):
+            replica.apply_base(0, pieces)
+
+
+def test_a_replica_that_cannot_catch_up_is_ready_15_seconds_after_it_has_loaded():
+    clock, calls = ManualClock(3_000_000), []
+    replica = Replica(MODEL, {TABLE: DictStore}, clock, awaits_catch_up=True)
+    replica.when_ready(lambda: calls.append(clock.now_us()))
+    for epoch, seconds in enumerate((14.5, 0.5, 1.0), 1):
+        replica.apply(block(epoch))
+        clock.advance_s(seconds)
+        replica.record_catch_up(is_current=False)
+    assert calls == [18_000_000]
+
+
+def test_a_model_is_as_old_as_its_oldest_shard_and_never_younger_than_now():
+    version = ModelVersion(
+        MODEL, (ShardVersion(0, 1, 1, 7, 2_000_000), ShardVersion(1, 1, 1, 5, 3_000_000))
+    )
+    assert (version.newest_event_ts_us, version.staleness_s(4_500_000), version.staleness_s(0)) == (
+        5,
+        2.5,
+        0,
+    )
+    assert (ModelVersion(MODEL).newest_event_ts_us, ModelVersion(MODEL).staleness_s(9)) == (0, 0)
+
+
+@pytest.mark.parametrize(
+    ("partition", "sealed_us"), [("history@5/a", 1_000_000), ("live@5/a", 9_000_000)]
+)
+def test_weights_from_the_history_are_as_old_as_their_events(partition, sealed_us):
+    update = replace(block(1, sealed_us=9_000_000), positions={partition: 1})
+    assert ShardVersion.of(update).sealed_us == sealed_us
+
+
+def test_staleness_percentiles_cover_the_latest_updates():
+    window = StalenessWindow(101)
+    assert (window.summary().blocks, window.summary().max_s) == (0, None)
+    for seconds in (999.0, *range(101)):
+        window.record(seconds)
+    summary = window.summary()
+    assert (summary.blocks, summary.p50_s, summary.p99_s, summary.max_s) == (102, 50, 99, 100)
+    assert window.by_shard() == {0: 100}
+
+
+@pytest.mark.parametrize(
+    ("encoding", "words"),
+    [("float32", [1, 2, 3, 6, 7]), ("float16", [1, 1, 2, 3, 4]), ("int8", [1, 1, 2, 2, 3])],
+)
+def test_a_row_takes_no_more_words_than_its_weights_need(encoding, words):
+    assert [Encoding(encoding).words(width) for width in (1, 2, 3, 6, 7)] == words
+
+
+def test_a_row_costs_its_id_its_weights_and_its_share_of_the_index():
+    expiring = replace(SPEC, slots=(SlotPolicy(0, ttl_s=10),))
+    assert [ServingTable(spec, 0).row_bytes for spec in (SPEC, expiring)] == [
+        8 + 8 + 12,
+        8 + 4 + 8 + 12,
+    ]
+    for rows in range(12, 200):
+        assert most_used(lines_for(rows) - 1) <= rows < most_used(lines_for(rows))
+
+
+def test_random_rounding_depends_on_the_id_the_time_and_the_column():
+    count, half_step = 2_000, 2.0**-14
+    weights, same, varied = (
+        np.full((count, 2), half_step, np.float32),
+        np.ones(count),
+        np.arange(count),
+    )
+    for ids, times in ((varied, same), (same, varied)):
+        steps = Encoding.Q2_13.encode(weights, ids.astype(np.uint64), times.astype(np.uint32)).view(
+            np.int16
+        )
+        assert steps.mean(axis=0) == pytest.approx([0.5, 0.5], abs=0.05)
+        assert np.mean(steps[:, 0] == steps[:, 1]) == pytest.approx(0.5, abs=0.05)
+
+
+def test_the_clock_of_a_store_stays_within_the_range_of_stored_times():
+    store = TableStore(replace(SPEC, slots=(SlotPolicy(0, ttl_s=1),)), seed=0)
+    write(store, [1], last_seen_s=(1 << 32) - 2)
+    write(store, [2], last_seen_s=(1 << 32) - 3)
+    store.set_clock(1 << 40)
+    assert store.read(fids(1, 2))[0][:, 0].tolist() == [1, 0]
+
+
+def test_an_update_is_written_whole_in_chunks_and_a_recreated_row_never_leaves(monkeypatch):
+    monkeypatch.setattr(shard_tables, "_CHUNK_WEIGHTS", 4)
+    store, calls = DictStore(), []
+    store.remove = lambda ids: calls.append(("remove", ids.tolist()))
+    store.upsert = lambda ids, *_: calls.append(("upsert", ids.tolist()))
+    tables = ShardTables({TABLE: lambda: store})
+    tables.write(TABLE, delta({1: 1.0, 2: 1.0, 3: 1.0}, removed=[3, 4]))
+    assert calls == [("remove", [4]), ("upsert", [1, 2]), ("upsert", [3])]
+
+
+@pytest.mark.parametrize("rows", [0, 5, 40, 1_000])
+def test_a_copy_of_a_store_has_its_rows_and_changes_alone(rows):
+    store = TableStores(ServingTable(SPEC, 0), shared=True)()
+    for fid in range(0, rows, 5):
+        write(store, range(fid, fid + 5), fid)
+    every = fids(*range(1_001))
+    for copied in (copy.deepcopy(store), pickle.loads(pickle.dumps(store))):  # noqa: S301
+        assert (len(copied), copied.memory.fd) == (rows, None)
+        np.testing.assert_array_equal(copied.read(every)[0], store.read(every)[0])
+        copied.remove(every)
+        assert len(store) == rows
+    state = store.__getstate__() | {"table": ServingTable(replace(SPEC, capacity_rows=30), 0)}
+    if rows > 30:
+        with pytest.raises(TableFullError):
+            TableStore.__new__(TableStore).__setstate__(state)
+    fd = store.memory.fd
+    del store
+    with pytest.raises(OSError, match="Bad file descriptor"):
+        os.fstat(fd)
+
+
+def test_changed_rows_are_found_once_and_all_rows_after_the_index_has_grown():
+    store = TableStore(SPEC, seed=0)
+    changes = RowChanges(store, slot=0)
+    write(store, [1, 2, 1 << 48])
+    assert [sorted(changes.since_last().tolist()) for _ in range(3)] == [[1, 2], [], []]
+    write(store, [2], 5.0)
+    assert [changes.since_last().tolist() for _ in range(2)] == [[2], []]
+    write(store, range(3, 200))
+    assert sorted(changes.since_last().tolist()) == list(range(1, 200))
