@@ -278,8 +278,8 @@ class Ownership:
 
     def _look(self) -> None:
         with self._listing:
-            now_s = self._clock.monotonic_s()
-            if self._polled_s is None or now_s - self._polled_s >= self._partitions.poll_s:
+            now_s, polled_s = self._clock.monotonic_s(), self._polled_s
+            if polled_s is None or now_s - polled_s >= self._partitions.poll_s:
                 self._known = tuple(sorted(self._partitions.names(self._in_use | set(self._known))))
                 self._polled_s = now_s
 
