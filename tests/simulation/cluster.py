@@ -76,6 +76,7 @@ class Setup:
     lengths: Mapping[str, int] = field(default_factory=lambda: {"p": 40, "q": 40})
     batch_size: int = 10
     pace_s: float = 0.2
+    push_s: float = 0.0
     staleness: int = 0
     sync_interval_s: float = 0.5
     checkpoint_every_s: float = 1.0
@@ -155,7 +156,7 @@ class Cluster:
     def __init__(self, scheduler: Scheduler, setup: Setup) -> None:
         self.scheduler = scheduler
         self.setup = setup
-        self.network = Network(scheduler)
+        self.network = Network(scheduler, setup.push_s)
         self.store = MemoryStore(scheduler)
         self.stream = Stream(scheduler, setup.lengths, setup.pace_s)
         store = StoreSection(

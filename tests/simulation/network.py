@@ -43,12 +43,14 @@ class Network:
     """Carries calls. By default it is fast and reliable.
 
     loss_share, delay_share: the shares of messages that are lost, and delayed by seconds.
+    push_s: the longest time that a push waits for its shard, so that shards are often a batch apart.
     isolated: processes that can neither send nor receive.
     observers: called with the name and target of each call, before it is handled (False) and after (True).
     """
 
-    def __init__(self, scheduler: Scheduler) -> None:
+    def __init__(self, scheduler: Scheduler, push_s: float = 0.0) -> None:
         self._scheduler = scheduler
+        self.push_s = push_s
         self.loss_share = self.delay_share = 0.0
         self.isolated: list[Process] = []
         self.observers: list[Callable[[str, Process, bool], None]] = []
@@ -77,6 +79,8 @@ class Network:
             return call
 
         def serve() -> None:
+            if name == "push" and self.push_s:
+                scheduler.sleep(self.push_s * scheduler.timing.random())
             if self._arrives(source, target) and (after is None or after.handled.result()):
                 result, error = self._handle(name, target, handle)
                 call.handled.finish(error is None)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from typing import TYPE_CHECKING
 
 from tests.simulation.challenger import NAME, SOURCE
@@ -21,7 +22,9 @@ if TYPE_CHECKING:
     from trilith.cluster.admin.job_target import JobTarget
     from trilith.ps.store.manifest import Skips
 
-_PAUSE_S = 2.0
+    Operation = Callable[[JobTarget], None]
+
+_PAUSE_S, _OTHERS_S = 2.0, 30.0
 # About how long an operation takes, and the calls and writes that are its steps.
 _OPERATION_S = 0.4
 _STEPS = {
@@ -60,17 +63,25 @@ class Operator:
     def is_rolling_back(self) -> bool:
         return self._running_rollbacks > 0
 
-    def schedule(self, operations: int, within_s: float, *, promotes: bool = False) -> None:
-        """Schedule some operations one after the other, the first for a random moment within this time.
+    def schedule(self, operations: int, within_s: float) -> None:
+        """Schedule some operations one after the other, the first for a random moment within this time."""
+        self._schedule(self._random.choices(self._kinds(), k=operations), within_s)
 
-        promotes: whether the first operation adds the challenger.
-        """
+    def schedule_two_kinds(self, operations: int, within_s: float) -> None:
+        """Schedule operations of two random kinds, which otherwise rarely follow each other."""
+        kinds = self._random.choices(self._kinds(), k=2)
+        self._schedule(self._random.choices(kinds, k=operations), within_s)
+
+    def schedule_promotion(self, others: int, within_s: float) -> None:
+        """Schedule adding the challenger, and some more operations."""
+        self._schedule([self._promote, *self._random.choices(self._kinds(), k=others)], within_s)
+
+    def schedule_history(self) -> None:
+        """Once the other operations have ended, roll back to each listed checkpoint, newest first."""
 
         def run() -> None:
-            self._scheduler.sleep(within_s * self._random.random())
-            for number in range(operations):
-                self._request(self._promote if promotes and not number else None)
-                self._scheduler.sleep(_PAUSE_S * self._random.random())
+            self._scheduler.until(lambda: self._active == 1, _OTHERS_S, 0.5)
+            self._request(self._history)
             self._active -= 1
 
         self._active += 1
@@ -88,19 +99,31 @@ class Operator:
         if is_known and self._skips not in (None, dict(newest.skips)):
             scheduler.fail(DURABLE, f"the job skips {newest.skips} instead of {self._skips}")
 
-    def _request(self, operation: Callable[[JobTarget], None] | None) -> None:
-        """Request an operation, by default a random one. Often a fault is aimed at it."""
-        cluster = self._cluster
-        frequent = [self._rollback, self._reshard]
-        if not cluster.setup.is_local:
+    def _schedule(self, operations: list[Operation], within_s: float) -> None:
+        def run() -> None:
+            self._scheduler.sleep(within_s * self._random.random())
+            for operation in operations:
+                self._request(operation)
+                self._scheduler.sleep(_PAUSE_S * self._random.random())
+            self._active -= 1
+
+        self._active += 1
+        self._scheduler.spawn("operator", run)
+
+    def _kinds(self) -> list[Operation]:
+        """List the operations that the job supports, and repeat those that should be frequent."""
+        setup, frequent = self._cluster.setup, [self._rollback, self._reshard]
+        if not setup.is_local:
             frequent.append(self._scale)
-        if cluster.setup.has_guard:
+        if setup.has_guard:
             frequent += [self._alarm, self._pause]
-        if cluster.setup.has_challenger:
-            frequent += [self._promote]
-        operation = operation or self._random.choice(
-            [self._snapshot, self._failover, self._pause, *frequent * 2]
-        )
+        if setup.has_challenger:
+            frequent.append(self._promote)
+        return [self._snapshot, self._failover, self._pause, *frequent * 2]
+
+    def _request(self, operation: Operation) -> None:
+        """Request an operation. Often a fault is aimed at it."""
+        cluster = self._cluster
         name, target = operation.__name__.strip("_"), cluster.target
         if cluster.coordinator is None or target is None:
             return
@@ -126,17 +149,17 @@ class Operator:
             self._scheduler.fail(BARRIER, f"the shards of snapshot {name} differ")
         self._checker.check_checkpoint(manifest)
 
-    def _rollback(self, target: JobTarget) -> None:
+    def _rollback(self, target: JobTarget, epoch: int | None = None) -> None:
         self._running_rollbacks += 1  # stays raised if the coordinator dies
         try:
-            self._roll_back_to_any(target)
+            self._roll_back_to(target, epoch)
         except PsError:
             self._running_rollbacks -= 1
             raise
         self._running_rollbacks -= 1
 
-    def _roll_back_to_any(self, target: JobTarget) -> None:
-        """Roll back to a listed checkpoint that has trained on the files which were compacted."""
+    def _roll_back_to(self, target: JobTarget, epoch: int | None) -> None:
+        """Roll back to a checkpoint, by default any listed one, if it has trained on the compacted files."""
         stream, checker = self._cluster.stream, self._checker
         checkpoints = target.checkpoints()
         if not checkpoints:
@@ -145,7 +168,8 @@ class Operator:
         checkpoints = [
             each
             for each in checkpoints
-            if stream.is_read(checker.expanded(each.positions), stream.compacted)
+            if epoch in (None, each.epoch)
+            and stream.is_read(checker.expanded(each.positions), stream.compacted)
         ]
         if not checkpoints:
             raise NoCheckpointError("no checkpoint has trained on the compacted files")
@@ -161,6 +185,11 @@ class Operator:
         report = target.rollback(checkpoint.epoch, skips, dry_run=False)
         if number == self._rollbacks and is_alone:
             self._skips = dict(report.skips)
+
+    def _history(self, target: JobTarget) -> None:
+        for checkpoint in reversed(target.checkpoints()[:6]):
+            with suppress(NoCheckpointError):  # it was pruned meanwhile
+                self._rollback(target, checkpoint.epoch)
 
     def _reshard(self, target: JobTarget) -> None:
         shards = len(target.status().shards)

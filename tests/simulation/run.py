@@ -101,6 +101,7 @@ def _setup(draw: random.Random) -> Setup:
         has_files=has_files,
         memory_rows=12 if draw.random() < 0.15 else None,
         evicts=draw.random() < 0.5,
+        push_s=draw.choice([0.0, 0.5]),
     )
     if setup.compact_after_blocks == 300 and setup.batch_size == 5:  # these runs merge blocks
         return replace(setup, compact_after_blocks=6, compact_least_bytes=1, compact_share=1_000)
@@ -125,10 +126,14 @@ class _Run:
         self._cluster.start()
         for _ in range(draw.choice([0, 1, 2, 2, 3, 4])):
             self._faults.schedule(_BUSY_S)
-        for _ in range(draw.choice([0, 1, 1, 1, 2])):
+        if draw.random() < 0.25:
+            self._operator.schedule_two_kinds(4, _BUSY_S)
+        for _ in range(draw.choice([0, 0, 1, 1, 1, 2])):
             self._operator.schedule(draw.choice([1, 2, 3]), _BUSY_S)
         if self._cluster.setup.has_challenger:
-            self._operator.schedule(draw.choice([1, 2, 3]), _BUSY_S / 2, promotes=True)
+            self._operator.schedule_promotion(draw.choice([0, 1, 2]), _BUSY_S / 2)
+        if draw.random() < 0.2:
+            self._operator.schedule_history()
         if self._cluster.setup.has_files:
             self._files.schedule(draw.choice([1, 2, 3]))
         ending = draw.choice([self._train, self._train, self._serve, self._serve, self._interrupt])
