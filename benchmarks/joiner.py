@@ -13,7 +13,7 @@ The window holds 2 million impressions (short_*) or 100 million (long_*).
 *_peak_mb: Peak resident memory of the process, including a restart.
 *_restart_us, *_disk_bytes: CPU time of that restart, and disk space, per waiting impression.
 
-With --restart, it instead fills a window with 20 million impressions (3 GB), evicts its files from the page cache,
+With --restart, it instead fills a window with 20 million impressions (2 GB), evicts its files from the page cache,
 and opens the job in a new process, as `trilith join` does. Times run from the start of that process.
 
 first_example_s: Wall time until a new click and its impression have been read from the event log and have
