@@ -182,11 +182,13 @@ def size_of(value: object) -> int:
 
 
 class at_most:  # noqa: N801  # reads as a part of an annotation
-    """An annotation that sets the maximum of a Duration or Size, such as at_most("1h")."""
+    """An annotation that sets the maximum of a Duration or Size, such as at_most("1h"), and its minimum."""
 
-    def __init__(self, limit: str) -> None:
-        self._limit = limit
-        self._bound = size_of(limit) if limit.endswith("B") else duration_of(limit)
+    def __init__(self, limit: str, *, least: str = "0s") -> None:
+        self._limit, self._least = limit, least
+        self._bound, self._lower = (
+            size_of(text) if text.endswith("B") else duration_of(text) for text in (limit, least)
+        )
 
     def __get_pydantic_core_schema__(self, source: object, handler: Any) -> Any:
         from pydantic_core import core_schema
@@ -196,6 +198,8 @@ class at_most:  # noqa: N801  # reads as a part of an annotation
     def _check(self, value: float) -> float:
         if value > self._bound:
             raise _rejection("bound", f"it should be at most {self._limit}")
+        if value < self._lower:
+            raise _rejection("bound", f"it should be at least {self._least}")
         return value
 
 

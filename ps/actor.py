@@ -64,7 +64,6 @@ class ShardActor:
         clock, access = SystemClock(), spec.access
         self._stopped = threading.Event()
         memory_bytes = min(filter(None, (spec.memory_bytes, memory_limit_bytes())))
-        rows_bytes = min(filter(None, (spec.limits.rows_bytes, rows_budget(memory_bytes))))
         self._host = ShardServer(
             spec.instance,
             open_store=lambda: open_location(spec.store),
@@ -73,7 +72,7 @@ class ShardActor:
             ),
             clock=clock,
             node=f"{socket.gethostname()} ({ip})",
-            limits=replace(spec.limits, rows_bytes=rows_bytes),
+            limits=replace(spec.limits, rows_bytes=rows_budget(memory_bytes)),
         )
         self._server = ShardDataServer(
             self._host, token=access.token, tls=access.tls, host=spec.listen or ip
@@ -106,14 +105,25 @@ class ShardActor:
         return self._host.hello()
 
     def restore(
-        self, term: int, spec: ShardSpec, shards: int, manifest: Manifest | None
+        self,
+        term: int,
+        spec: ShardSpec,
+        shards: int,
+        manifest: Manifest | None,
+        share_bytes: int | None = None,
     ) -> ShardServerStatus:
-        return self._host.restore(term, spec, shards, manifest)
+        return self._host.restore(term, spec, shards, manifest, share_bytes)
 
     def follow(
-        self, term: int, spec: ShardSpec, shards: int, manifest: Manifest | None, leader: str
+        self,
+        term: int,
+        spec: ShardSpec,
+        shards: int,
+        manifest: Manifest | None,
+        leader: str,
+        share_bytes: int | None = None,
     ) -> ShardServerStatus:
-        return self._host.follow(term, spec, shards, manifest, leader)
+        return self._host.follow(term, spec, shards, manifest, leader, share_bytes)
 
     def lead(
         self, term: int, generation: int, *, epoch: int, follows: Cursor | None = None

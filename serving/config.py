@@ -112,6 +112,8 @@ class ServingConfig:
     # Whether each replica serves from one child process, and if `processes` is None, why it does not.
     in_child: bool = False
     why_in_threads: str = ""
+    # How long a child process may be silent before it is replaced. On a cluster, this is cluster.hang_timeout.
+    hang_timeout_s: float = 5.0
     # The tracing settings for child processes (base.rpc.tracing).
     tracing: TracingSection | None = None
 

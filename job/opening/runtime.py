@@ -281,8 +281,6 @@ def cluster_section(
     wanted = spread or ProcessCounts()
     if section.start_timeout_s == 0:
         errors.reject(("cluster", "start_timeout"), "the timeout must be above 0, such as 60s")
-    if section.hang_timeout_s < 5:
-        errors.reject(("cluster", "hang_timeout"), "the timeout must be at least 5s, such as 30s")
     _check_resources(section, errors)
     copies = section.replicas if wanted.replicas is None else wanted.replicas
     return replace(

@@ -165,7 +165,7 @@ class ClusterSection:
         name="start_timeout",
         default=60.0,
     )
-    hang_timeout_s: Annotated[Duration, at_most("1h")] = key(
+    hang_timeout_s: Annotated[Duration, at_most("1h", least="5s")] = key(
         "How long a process may be unresponsive before it is killed and restarted, at least 5s. Raise it if "
         "machines can be overloaded for longer.",
         "2m",

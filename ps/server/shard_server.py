@@ -76,6 +76,7 @@ class ShardServer(ShardAccess):
         self._connect = connect
         self._node = node
         self._limits = limits or ShardServerLimits()
+        self._share_bytes: int | None = None
         self._prepare = prepare
         self.process = uuid.uuid4().hex
         self._fingerprint = code_fingerprint()
@@ -111,9 +112,17 @@ class ShardServer(ShardAccess):
         )
 
     def restore(
-        self, term: int, spec: ShardSpec, shards: int, manifest: Manifest | None
+        self,
+        term: int,
+        spec: ShardSpec,
+        shards: int,
+        manifest: Manifest | None,
+        share_bytes: int | None = None,
     ) -> ShardServerStatus:
-        """Load the shard from a checkpoint. It stays unchanged until lead() or follow() is called."""
+        """Load the shard from a checkpoint. It stays unchanged until lead() or follow() is called.
+
+        share_bytes: Lowers the default memory limit to this shard's share of a machine.
+        """
         self._obey(term)
         with self._ruling:
             self._obey(term)
@@ -122,6 +131,7 @@ class ShardServer(ShardAccess):
                 self._must_obey(term)
                 self._stop_following()
                 self._replace(None)
+                self._share_bytes = share_bytes
             held = self._hold(self._restored(manifest, spec, shards), shards)
             with self._changing:
                 self._must_obey(term)
@@ -130,7 +140,13 @@ class ShardServer(ShardAccess):
         return self.hello()
 
     def follow(
-        self, term: int, spec: ShardSpec, shards: int, manifest: Manifest | None, leader: str
+        self,
+        term: int,
+        spec: ShardSpec,
+        shards: int,
+        manifest: Manifest | None,
+        leader: str,
+        share_bytes: int | None = None,
     ) -> ShardServerStatus:
         """Become a standby that replicates a shard leader (see ShardPort.follow).
 
@@ -145,6 +161,7 @@ class ShardServer(ShardAccess):
         self.step_down(term)  # 1
         with self._ruling, self._changing:
             self._must_obey(term)
+            self._share_bytes = share_bytes
             saved = cursor_of(manifest, spec.shard, shards)
             if self._held is not None and saved is not None:
                 self._held.uncommitted.forget(saved)  # 2
@@ -339,7 +356,9 @@ class ShardServer(ShardAccess):
             before.close()
 
     def _hold(self, shard: Shard, shards: int) -> ConcurrentShard:
-        return ConcurrentShard(self._instance, shard, shards, self._limits, self._progress("seal"))
+        least = min(filter(None, (self._limits.rows_bytes, self._share_bytes)), default=None)
+        limits = replace(self._limits, rows_bytes=least)
+        return ConcurrentShard(self._instance, shard, shards, limits, self._progress("seal"))
 
     def _restored(
         self, manifest: Manifest | None, spec: ShardSpec, shards: int, rows: RowFilter | None = None

@@ -24,8 +24,6 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger(__name__)
 
-# A fork takes milliseconds, so a fork server that has not replied by then is hung.
-_HUNG_S = 5.0
 _OWN_FUNCTIONS = (
     ". Custom feature functions must be defined in an importable module, not in the main script; "
     "otherwise set serve.processes: 1"
@@ -52,7 +50,7 @@ class ForkClient:
         """Fork a serving process that uses the socket `end`, and return its PID. Raises ServerStartError."""
         with self._requesting:
             channel = self._channel or self._begin()
-            hangs = threading.Timer(_HUNG_S, self._kill)
+            hangs = threading.Timer(self._spec.config.hang_timeout_s, self._kill)
             hangs.daemon = True
             hangs.start()
             try:

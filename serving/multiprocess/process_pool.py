@@ -89,8 +89,7 @@ class MultiprocessServer:
     Start and stop it from a single thread.
     """
 
-    # A process that is silent for this long is hung, but still gets connections.
-    _hung_s = 5.0
+    _least_hung_s = 0.0
 
     def __init__(
         self,
@@ -359,6 +358,7 @@ class MultiprocessServer:
     def _end_hung(self) -> None:
         """Kill serving processes that have gone silent. Their supervising threads start replacements."""
         attention = Stopwatch(self._clock, _PULSE_S)
+        hung_s = max(self.config.hang_timeout_s, self._least_hung_s)
         while True:
             with self._changed:
                 if self._changed.wait_for(lambda: self._stopping, _PULSE_S / 2):
@@ -371,7 +371,7 @@ class MultiprocessServer:
             self._attention_s = attention.look()
             for process in serving:
                 heard_s = process.heard_s
-                if heard_s is not None and self._attention_s - heard_s >= self._hung_s:
+                if heard_s is not None and self._attention_s - heard_s >= hung_s:
                     logger.warning(
                         "a serving process of %s is not responding; killing it", self.target
                     )

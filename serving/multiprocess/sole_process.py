@@ -61,7 +61,7 @@ class SoleProcessServer(MultiprocessServer):
     """
 
     # No other process can take the requests, so a slow child is better than none.
-    _hung_s = 30.0
+    _least_hung_s = 30.0
 
     def __init__(
         self,

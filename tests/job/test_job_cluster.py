@@ -116,7 +116,7 @@ def test_in_one_process_the_section_changes_nothing() -> None:
             {"cluster": {"start_timeout": 0}},
             "cluster.start_timeout: the timeout must be above 0",
         ),
-        ({"cluster": {"hang_timeout": 4}}, "cluster.hang_timeout: the timeout must be at least 5s"),
+        ({"cluster": {"hang_timeout": 4}}, "it should be at least 5s"),
         ({"cluster": {"shards": 0}}, "cluster.shards: found 0"),
         ({"cluster": {"standby_apart": "never"}}, "'required' or 'preferred'"),
         ({"cluster": {"worker": 1}}, "unknown key, did you mean workers?"),

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import socket
 from contextlib import ExitStack
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
@@ -27,7 +27,6 @@ from trilith.job.replica_memory import shared_rows_budget
 from trilith.job.warmup import warm_up
 from trilith.ps.actor import ShardActorSpec
 from trilith.ps.net.remote import RemoteShard
-from trilith.ps.server.concurrent_shard import ShardServerLimits
 from trilith.ps.store.opening import open_location
 from trilith.serving.actor import ReplicaActor
 from trilith.serving.server.port_claims import shared_within
@@ -67,17 +66,17 @@ class JobActorFactory:
     events: EventsPlace | None = None
     run: int = 0
     learned: TrainedModel | None = None
-    _rows_bytes: dict[int, int | None] = field(default_factory=dict, init=False)
 
-    def shard(self, instance: str, shards: int) -> tuple[type, tuple[Any, ...]]:
+    def rows_bytes(self, shards: int) -> int | None:
         plan = self.job.plan(source=False)
-        if shards not in self._rows_bytes:
-            self._rows_bytes[shards] = shared_rows_budget(plan, shards, _machines(plan))
+        return shared_rows_budget(plan, shards, _machines(plan, shards))
+
+    def shard(self, instance: str) -> tuple[type, tuple[Any, ...]]:
+        plan = self.job.plan(source=False)
         spec = ShardActorSpec(
             instance,
             self.store,
             self.access,
-            limits=ShardServerLimits(rows_bytes=self._rows_bytes[shards]),
             tracing=plan.tracing,
             seal_every_s=plan.serve.sync_interval_s,
             memory_bytes=plan.cluster.resources.shard.memory_bytes,
@@ -149,7 +148,8 @@ class ServingReplica(ReplicaActor):
         self._claims = ExitStack()
         start_tracing(plan.tracing, plan.name)
         warm_up(plan, duty="replica")
-        context, config = ray.get_runtime_context(), plan.serve.server(number)
+        context = ray.get_runtime_context()
+        config = replace(plan.serve.server(number), hang_timeout_s=plan.cluster.hang_timeout_s)
         if config.parts == 1 and not config.is_multiprocess:
             config = shared_within(f"{plan.name} at {context.gcs_address}", config, self._claims)
         super().__init__(partial(_make_replica, plan, config, access, events_at, number, run))
@@ -179,9 +179,11 @@ def node() -> tuple[str, str]:
     return f"{socket.gethostname()} ({address})", address
 
 
-def _machines(plan: Plan) -> list[tuple[int, list[str]]]:
+def _machines(plan: Plan, shards: int) -> list[tuple[int, list[str]]]:
     """Return the memory that each machine offers to Ray, and the roles of the job's processes on it."""
     placed = Spreader(plan.name, plan.serve.parts).placed()
+    # Surplus shards stop soon after a resharding.
+    placed = [one for one in placed if one.role != "shard" or int(one.number) < shards]
     return [
         (
             int(sum(one["Resources"].get(name, 0) for name in ("memory", "object_store_memory"))),

@@ -5,7 +5,8 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Concatenate, ParamSpec, TypeVar
 
 from trilith.cluster.fleet.ray.calls import result_of, submit
-from trilith.ps.server.port import LOAD_S, ShardPort, Work, time_left_s
+from trilith.ps.actor import ShardActor
+from trilith.ps.server.port import LOAD_S, Work, time_left_s
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
@@ -36,75 +37,86 @@ _WORK |= {"restore": "load", "compare": "load", "roll_back": "load"}
 
 
 class ActorPort:
-    """A ps.server.port.ShardPort that calls an actor. `handle` returns the current actor, if there is one."""
+    """A ps.server.port.ShardPort that calls an actor. `handle` returns the current actor, if there is one.
 
-    def __init__(self, where: str, handle: Callable[[], ActorHandle | None]) -> None:
+    rows_bytes: A shard's default memory limit, by the number of shards.
+    """
+
+    def __init__(
+        self,
+        where: str,
+        handle: Callable[[], ActorHandle | None],
+        rows_bytes: Mapping[int, int | None],
+    ) -> None:
         self._where = where
+        self._rows_bytes = rows_bytes
         self._handle = handle
 
     def hello(self) -> ShardServerStatus:
-        return self._call(ShardPort.hello, _HELLO_S)
+        return self._call(ShardActor.hello, _HELLO_S)
 
     def restore(
         self, term: int, spec: ShardSpec, shards: int, manifest: Manifest | None
     ) -> ShardServerStatus:
-        return self._call(ShardPort.restore, LOAD_S, term, spec, shards, manifest)
+        limit = self._rows_bytes.get(shards)
+        return self._call(ShardActor.restore, LOAD_S, term, spec, shards, manifest, limit)
 
     def follow(
         self, term: int, spec: ShardSpec, shards: int, manifest: Manifest | None, leader: str
     ) -> ShardServerStatus:
-        return self._call(ShardPort.follow, _TURN_S, term, spec, shards, manifest, leader)
+        limit = self._rows_bytes.get(shards)
+        return self._call(ShardActor.follow, _TURN_S, term, spec, shards, manifest, leader, limit)
 
     def lead(
         self, term: int, generation: int, *, epoch: int, follows: Cursor | None = None
     ) -> ShardServerStatus:
-        return self._call(ShardPort.lead, _TURN_S, term, generation, epoch=epoch, follows=follows)
+        return self._call(ShardActor.lead, _TURN_S, term, generation, epoch=epoch, follows=follows)
 
     def step_down(self, term: int) -> ShardServerStatus:
-        return self._call(ShardPort.step_down, _POLL_S, term)
+        return self._call(ShardActor.step_down, _POLL_S, term)
 
     def prepare_seal(self, term: int) -> None:
-        self._call(ShardPort.prepare_seal, _TURN_S, term)
+        self._call(ShardActor.prepare_seal, _TURN_S, term)
 
     def cut(self, term: int, epoch: int, sealed_us: int) -> None:
-        self._call(ShardPort.cut, _TURN_S, term, epoch, sealed_us)
+        self._call(ShardActor.cut, _TURN_S, term, epoch, sealed_us)
 
     def seal(self, term: int, epoch: int, sealed_us: int) -> Cursor:
-        return self._call(ShardPort.seal, _TURN_S, term, epoch, sealed_us)
+        return self._call(ShardActor.seal, _TURN_S, term, epoch, sealed_us)
 
     def save(self, term: int, after: Cursor, upto: int | None = None) -> SavedBlock:
-        return self._call(ShardPort.save, _SAVE_S, term, after, upto)
+        return self._call(ShardActor.save, _SAVE_S, term, after, upto)
 
     def compare(self, manifest: Manifest) -> RolledBack:
-        return self._call(ShardPort.compare, LOAD_S, manifest)
+        return self._call(ShardActor.compare, LOAD_S, manifest)
 
     def roll_back(
         self, term: int, manifest: Manifest, present: Manifest, generation: int, *, epoch: int
     ) -> RolledBack:
         return self._call(
-            ShardPort.roll_back, LOAD_S, term, manifest, present, generation, epoch=epoch
+            ShardActor.roll_back, LOAD_S, term, manifest, present, generation, epoch=epoch
         )
 
     def tables(self) -> list[TableStatus]:
-        return self._call(ShardPort.tables, _POLL_S)
+        return self._call(ShardActor.tables, _POLL_S)
 
     def inspect_fid(self, fid: int, table: str | None) -> list[InspectedRow]:
-        return self._call(ShardPort.inspect_fid, _POLL_S, fid, table)
+        return self._call(ShardActor.inspect_fid, _POLL_S, fid, table)
 
     def inspect_slot(
         self, slot: int, table: str | None, rows: int, order: RowOrder = "seen"
     ) -> list[InspectedSlot]:
-        return self._call(ShardPort.inspect_slot, _TURN_S, slot, table, rows, order)
+        return self._call(ShardActor.inspect_slot, _TURN_S, slot, table, rows, order)
 
     def expire(self, term: int, *, dry_run: bool = False) -> Mapping[str, int]:
-        return self._call(ShardPort.expire, _TURN_S, term, dry_run=dry_run)
+        return self._call(ShardActor.expire, _TURN_S, term, dry_run=dry_run)
 
     def digest(self) -> str:
-        return self._call(ShardPort.digest, _SAVE_S)
+        return self._call(ShardActor.digest, _SAVE_S)
 
     def _call(
         self,
-        method: Callable[Concatenate[ShardPort, P], R],
+        method: Callable[Concatenate[ShardActor, P], R],
         deadline_s: float,
         *args: P.args,
         **named: P.kwargs,

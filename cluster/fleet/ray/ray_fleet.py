@@ -6,7 +6,6 @@ import re
 import threading
 from contextlib import contextmanager, suppress
 from dataclasses import replace
-from functools import partial
 from typing import TYPE_CHECKING, Any, Protocol
 
 from trilith.base.errors import JobBusyError, PsError, SpecError
@@ -65,7 +64,11 @@ class ActorFactory(Protocol):
     Every actor has hello(), whose result has `process`, and stay(), which returns after a graceful stop.
     """
 
-    def shard(self, instance: str, shards: int) -> tuple[type, tuple[Any, ...]]: ...
+    def rows_bytes(self, shards: int) -> int | None:
+        """Return the default memory limit of each of `shards` shards, whose resources must be reserved."""
+        ...
+
+    def shard(self, instance: str) -> tuple[type, tuple[Any, ...]]: ...
 
     def worker(self, number: int) -> tuple[type, tuple[Any, ...]]: ...
 
@@ -94,9 +97,9 @@ class ActorFactory(Protocol):
 class ActorInstance:
     """A cluster.coordinator.fleet.ShardInstance that is backed by a Ray actor."""
 
-    def __init__(self, member: WatchedActor) -> None:
+    def __init__(self, member: WatchedActor, rows_bytes: Mapping[int, int | None]) -> None:
         self.member = member
-        self._port = ActorPort(member.name, lambda: member.handle)
+        self._port = ActorPort(member.name, lambda: member.handle, rows_bytes)
 
     @property
     def name(self) -> str:
@@ -137,6 +140,7 @@ class RayFleet:
         self._watch = ActorWatcher(clock, notify, plan.hang_timeout_s, plan.start_timeout_s)
         self._changing, self._scaling = threading.Lock(), threading.Lock()
         self._instances: list[tuple[ActorInstance, ...]] = []
+        self._rows_bytes: dict[int, int | None] = {}
         workers, replicas = saved_size() or (plan.workers, plan.replicas or 0)
         self._workers = self._new_workers(range(workers))
         self._replicas = self._new_replicas(range(replicas))
@@ -218,6 +222,7 @@ class RayFleet:
         with self._changing:
             more = range(len(self._instances), shards)
             self._reserve("shards", self._rooms_to(shards), deadline_s, requested)
+            self._rows_bytes[shards] = self._factory.rows_bytes(shards)
             self._add_shards(shards)
         members = [instance.member for shard in more for instance in self._instances[shard]]
         try:
@@ -381,12 +386,13 @@ class RayFleet:
                 ActorInstance(
                     self._member(
                         instance_name(shard, instance),
-                        partial(self._factory.shard, shards=shards),
+                        self._factory.shard,
                         instance_name(shard, instance),
                         self._plan.resources.shard,
                         room,
                         instance,
-                    )
+                    ),
+                    self._rows_bytes,
                 )
                 for instance in range(1 + self._plan.standbys)
             )

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import threading
 from typing import TYPE_CHECKING
+from unittest.mock import MagicMock
 
 import numpy as np
 import pytest
@@ -13,8 +14,10 @@ from tests.serving.world import MODEL, TABLE, TABLE_SPEC, block, fids_of
 from trilith.base.clock import ManualClock
 from trilith.base.process_channel import ProcessChannel
 from trilith.base.rpc.listening import PortUnavailableError
+from trilith.serving.config import ServingConfig
 from trilith.serving.multiprocess.early_fork import fork_early, take_forked
 from trilith.serving.multiprocess.merged_metrics import MergedMetrics
+from trilith.serving.multiprocess.process_pool import MultiprocessServer
 from trilith.serving.multiprocess.shared_model import AttachedRows, shared
 from trilith.serving.multiprocess.shared_port import SharedPort, is_served
 from trilith.serving.replica.replica import Replica
@@ -44,6 +47,17 @@ def test_a_message_brings_arrays_and_files() -> None:
     theirs.end()
     for one in (read, write, file):
         os.close(one)
+
+
+@pytest.mark.parametrize("hang_timeout_s", [5.0, 120.0])
+def test_a_silent_process_is_killed_after_the_configured_time(hang_timeout_s: float) -> None:
+    clock, process = ManualClock(), MagicMock(heard_s=0.0)
+    began_s, config = clock.monotonic_s(), ServingConfig(hang_timeout_s=hang_timeout_s)
+    server = MagicMock(config=config, _clock=clock, _least_hung_s=0.0)
+    server._instances = [MagicMock(process=process)]
+    server._changed.wait_for = lambda _, seconds: process.kill.called or clock.advance_s(seconds)
+    MultiprocessServer._end_hung(server)
+    assert clock.monotonic_s() - began_s == pytest.approx(hang_timeout_s, abs=0.5)
 
 
 def test_a_slow_receiver_is_not_waited_for() -> None:

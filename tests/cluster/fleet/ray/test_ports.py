@@ -1,4 +1,4 @@
-"""The deadlines of calls to a shard actor."""
+"""The deadlines and arguments of calls to a shard actor."""
 
 from unittest.mock import Mock
 
@@ -7,13 +7,46 @@ import ray
 from ray.exceptions import GetTimeoutError
 
 from trilith.base.errors import ShardUnavailableError
+from trilith.cluster.fleet.ray import actor_factory, ray_fleet
 from trilith.cluster.fleet.ray.ports import ActorPort
+from trilith.cluster.fleet.ray.spreading import Placed, Spreader
+from trilith.job.schema.operator_sections import ClusterSection
 
 
 def test_a_restore_is_awaited_until_it_makes_no_progress(monkeypatch):
-    port, get = ActorPort("shard-0", Mock), Mock(side_effect=GetTimeoutError)
+    port, get = ActorPort("shard-0", Mock, {}), Mock(side_effect=GetTimeoutError)
     monkeypatch.setattr(ray, "get", get)
     port.hello = Mock(side_effect=[Mock(idle_s={"load": s, "save": 0}) for s in (1, 500, 600)])
     with pytest.raises(ShardUnavailableError, match="no response to restore"):
         port.restore(1, None, 1, None)
     assert [call.kwargs["timeout"] for call in get.call_args_list] == [600, 599, 100]
+
+
+def test_a_shard_gets_the_memory_share_of_the_number_of_shards_that_it_loads(monkeypatch):
+    for name, result in {"saved_size": None, "replica_groups": {}, "groups_held": []}.items():
+        monkeypatch.setattr(ray_fleet, name, Mock(return_value=result))
+    for name in ("_reserve", "_wait_ready"):
+        monkeypatch.setattr(ray_fleet.RayFleet, name, Mock())
+    monkeypatch.setattr(ray, "get", Mock())
+    factory = Mock(events=None, rows_bytes=lambda shards: 800 // shards)
+    plan = ClusterSection(shards=4, standbys=0, workers=1, replicas=0)
+    fleet = ray_fleet.RayFleet("job", plan, factory, Mock(), Mock(), print)
+    fleet.resize(4, 1.0)
+    fleet.resize(2, 1.0)
+    [instance] = fleet.instances(0)
+    actor = instance.member.handle = Mock()
+    instance.port.follow(1, None, 2, None, "leader")
+    instance.port.restore(1, None, 4, None)  # as after a failed resharding
+    assert (actor.follow.remote.call_args.args[-1], actor.restore.remote.call_args.args[-1]) == (
+        400,
+        200,
+    )
+
+
+def test_surplus_shards_do_not_lower_the_share_of_the_others(monkeypatch):
+    placed = [Placed("a", "shard", str(number)) for number in range(4)] + [
+        Placed("a", "worker", "3")
+    ]
+    monkeypatch.setattr(Spreader, "placed", lambda _: placed)
+    monkeypatch.setattr(ray, "nodes", lambda: [{"NodeID": "a", "Resources": {"memory": 9.0}}])
+    assert actor_factory._machines(Mock(), 2) == [(9, ["shard", "shard", "worker"])]

@@ -1,0 +1,46 @@
+"""A shard's default memory limit follows the share that comes with each command to load it."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import pytest
+
+from tests.conditions import until
+from tests.ps.server.servers import World, push
+from tests.ps.shards import SPEC
+from trilith.ps.server.concurrent_shard import ShardServerLimits
+
+PROCESS = ShardServerLimits(rows_bytes=1_000_000)
+
+
+def test_a_running_server_takes_a_new_share_up_to_the_limit_of_its_process(tmp_path) -> None:
+    server = World(tmp_path).server("a", PROCESS)
+    found = [server.restore(1, SPEC, 1, None, share) for share in (400, 800, 10**9, None)]
+    assert [one.status.memory_limit_bytes for one in found] == [400, 800, 1_000_000, 1_000_000]
+
+
+@pytest.mark.parametrize("evicts", [False, True])
+def test_a_store_above_the_share_opens_whole_and_never_shrinks(tmp_path, evicts) -> None:
+    world = World(tmp_path, replace(SPEC, evicts=evicts))
+    before = world.started("a")
+    for step in range(20):
+        push(before, step, step)
+    world.seal(before)
+    world.save(before)
+    after = world.server("b")
+    assert after.restore(1, world.spec, 1, world.newest, 100).status.memory_fill > 10
+    assert after.digest() == before.digest()
+    world.lead(after)
+    assert push(after, 20, 20)
+    assert after.tables()[0].rows == before.tables()[0].rows  # this table has no ttl
+
+
+@pytest.mark.system
+def test_a_standby_takes_the_share_too(tmp_path) -> None:
+    world = World(tmp_path)
+    leader, standby = world.started("a"), world.server("b", PROCESS)
+    standby.follow(1, SPEC, 1, None, leader.address, 400)
+    until(lambda: world.seal(leader) and standby.hello().status)
+    assert standby.hello().status.memory_limit_bytes == 400
+    world.close()
