@@ -39,6 +39,7 @@ NAMES = (
     "staleness",
     "snapshot",
     "cluster",
+    "idle",
     "feed",
     "dense",
     "coordinator",
