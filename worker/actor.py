@@ -45,6 +45,9 @@ class WorkerActor:
         if self._thread.ident is None:
             self._thread.start()
 
+    def nudge(self) -> None:
+        self._loop.nudge()
+
     def stay(self) -> None:
         """Block until the worker stops, and raise its error. The call fails at once if the process dies."""
         self._stop.wait()

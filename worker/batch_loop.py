@@ -63,8 +63,8 @@ class OpenStream(Protocol):
         ...
 
 
-# How long to wait for the stream before checking for other work.
-_QUIET_S = 0.02
+# How long to wait for the stream before checking for other work, with and without batches in flight.
+_QUIET_S, _IDLE_S = 0.02, 0.25
 
 
 class BatchLoop:
@@ -87,6 +87,12 @@ class BatchLoop:
         self._stages = stages
         # When the stream was last idle.
         self._quiet_s = 0.0
+        self._ahead: Prefetcher[Ready] | None = None
+
+    def wake(self) -> None:
+        """Make a loop that waits for the stream call interruption() now. Thread-safe."""
+        if (ahead := self._ahead) is not None:
+            ahead.wake()
 
     def learn(
         self,
@@ -171,9 +177,11 @@ class BatchLoop:
                 if alignment is not None:
                     ready = alignment.guarded(ready)
                 with Prefetcher(ready, depth=self._settings.prefetch_batches) as ahead:
+                    self._ahead = ahead
                     try:
                         has_ended = self._follow(stream, ahead, learner, interruption)
                     finally:
+                        self._ahead = None
                         is_left.set()  # before the prefetcher waits for its thread
             except LeftBehindError:
                 return False
@@ -224,7 +232,8 @@ class BatchLoop:
         in_flight = 0
         while (reason := interruption()) is None:
             try:
-                ready = None if learner.is_full else self._read(ahead, learner)
+                wait_s = 0.0 if learner.has_next else _QUIET_S if in_flight else _IDLE_S
+                ready = None if learner.is_full else self._read(ahead, wait_s)
             except StopIteration:
                 _finish(stream, learner)
                 return True
@@ -253,10 +262,10 @@ class BatchLoop:
             stream.account(learner.collect())
         return False
 
-    def _read(self, ahead: Prefetcher[Ready], learner: Learner) -> Ready | None:
+    def _read(self, ahead: Prefetcher[Ready], wait_s: float) -> Ready | None:
         clock = self._stages.clock
         began_s, self._stages.at = clock.monotonic_s(), "read"
-        ready = ahead.next_within(0.0 if learner.has_next else _QUIET_S)
+        ready = ahead.next_within(wait_s)
         self._stages.add("read", clock.monotonic_s() - began_s)
         return None if ready is IDLE else ready
 

@@ -20,6 +20,9 @@ if TYPE_CHECKING:
 
 # The time between two regular heartbeats, unless the job is large (cluster.coordinator.pace).
 BEAT_S = 0.25
+# After this many heartbeats without training, a worker rests: it reports its next batch at once, and until then
+# it waits this many times as long between heartbeats. The coordinator nudges it if there are new instructions.
+REST_BEATS = 4
 
 # waiting: for partitions, shards or a release. held: paused on request, with no call in flight.
 WorkerPhase = Literal["waiting", "learning", "held", "finished", "failed"]

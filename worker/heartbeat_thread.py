@@ -7,7 +7,7 @@ from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Self
 
 from trilith.base.errors import JobBusyError
-from trilith.worker.heartbeat import WorkerHeartbeat
+from trilith.worker.heartbeat import BEAT_S, REST_BEATS, WorkerHeartbeat
 from trilith.worker.rate import RecentRate
 
 if TYPE_CHECKING:
@@ -57,8 +57,12 @@ class HeartbeatThread:
         beat_s: float,
         unread: Callable[[], str | None] = lambda: None,
         on_routing: Callable[[RoutingTable], None] = lambda _: None,
+        on_change: Callable[[], None] = lambda: None,
     ) -> None:
-        """Set up heartbeats. `unread()` returns the source's read error; `on_routing` gets routing tables."""
+        """Set up heartbeats. `unread()` returns the source's read error; `on_routing` gets routing tables.
+
+        on_change: Called when the coordinator's instructions have changed.
+        """
         self._idle = WorkerHeartbeat(
             identity.worker, identity.process, identity.node, identity.fingerprint, "waiting"
         )
@@ -67,12 +71,12 @@ class HeartbeatThread:
         self._stages = stages
         self._beat_s = beat_s
         self._unread = unread
-        self._on_routing = on_routing
+        self._on_routing, self._on_change = on_routing, on_change
         self._changed = threading.Condition()
         # The status that the training thread last set.
         self._state = self._idle
         self._desired: DesiredWorkerState | None = None
-        self._received = self._begun = self._delivered = 0
+        self._received = self._begun = self._delivered = self._quiet_beats = 0
         self._is_urgent = self._closed = False
         self._failure: BaseException | None = None
         self._thread = threading.Thread(target=self._run, name="reports", daemon=True)
@@ -170,6 +174,9 @@ class HeartbeatThread:
         """Set the metrics, offsets and data statistics that heartbeats report. Do not mutate them later."""
         with self._changed:
             self._state = replace(self._state, state=state, counted=counted, observed=observed)
+            if self._quiet_beats >= REST_BEATS:
+                self.nudge()
+            self._quiet_beats = 0
 
     def respond(self, state_request: int) -> None:
         """Report that the worker state is up to date for the coordinator's checkpoint request number."""
@@ -204,6 +211,7 @@ class HeartbeatThread:
                         return
                     self._is_urgent = False
                     self._begun += 1
+                    self._quiet_beats += 1
                     state = self._state
                 # A new assignment restarts the example count.
                 is_other = state.generation != generation
@@ -212,10 +220,12 @@ class HeartbeatThread:
                 rate.add(max(0, learned), self._clock.monotonic_s())
                 reached = self._report(state, rate.per_s or 0.0)
                 with self._changed:
+                    # The coordinator does not nudge the workers of a large job, which have longer intervals.
+                    rests = reached and self._quiet_beats >= REST_BEATS and self._beat_s <= BEAT_S
                     self._changed.wait_for(
                         # Do not retry early if the coordinator was unreachable.
                         lambda: (self._is_urgent and reached) or self._closed,  # noqa: B023
-                        self._beat_s,
+                        self._beat_s * (REST_BEATS if rests else 1),
                     )
         except BaseException as error:  # noqa: BLE001  raised in the thread that learns
             with self._changed:
@@ -241,6 +251,7 @@ class HeartbeatThread:
                 self._desired = desired
                 self._beat_s = desired.beat_s or self._beat_s
                 self._received += 1
+                self._on_change()
                 # A checkpoint's state request does not change the phase of a finished or paused worker.
                 is_moved = known is None or desired != replace(
                     known, state_request=desired.state_request, wait=desired.wait

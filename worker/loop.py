@@ -114,6 +114,7 @@ class WorkerLoop:
             settings.beat_s,
             unread,
             self._connections.abandon_replaced,
+            self._batch_loop.wake,
         )
         self._stream: AssignedStream | None = None
         # The leaders at which the stream was acquired, and whether training reached its end there.

@@ -378,7 +378,6 @@ class Checkpoints:
         between_s = beat_s(job.fleet.workers) if is_slowed(job.fleet.workers) else 0.0
         if not job.members.wait_counted(awaited, 2 * between_s):
             self._state_request += 1
-            job.fleet.nudge()
             job.members.wait_counted(awaited, _COUNTED_S + between_s)
 
 

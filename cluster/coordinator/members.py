@@ -69,6 +69,8 @@ class Members:
         self._workers: dict[int, tuple[WorkerHeartbeat, float]] = {}
         self._replicas: dict[int, tuple[ReplicaHeartbeat, float]] = {}
         self._counting = _Counting()
+        # The number of heartbeats that have reported training.
+        self.changes = 0
         # Taken before _changed. Heartbeats do not wait for a merge.
         self._merging = threading.Lock()
 
@@ -216,6 +218,10 @@ class Members:
         elif is_new and before is not None:
             states = [s for s in (counting.carried, before.state) if s is not None]
             counting.carried = merge_states(states)
+        self.changes += before is None or (before.examples, before.counted) != (
+            report.examples,
+            report.counted,
+        )
         counting.last[report.worker] = report
         counted = counting.counted
         counted |= {name: at for name, at in report.counted.items() if at > counted.get(name, -1)}

@@ -6,8 +6,9 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from trilith.base.errors import NonFiniteWeightsError, PsError, fault_of
-from trilith.cluster.coordinator.pace import checkpoint_s, seal_s
+from trilith.cluster.coordinator.pace import beat_s, checkpoint_s, seal_s
 from trilith.worker.errors import WorkerStateError
+from trilith.worker.heartbeat import REST_BEATS
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -19,6 +20,9 @@ if TYPE_CHECKING:
 _RENEW_S = 5.0
 # The minimum pause, which keeps an interval of 0 from becoming a busy loop.
 _LEAST_PAUSE_S = 0.005
+# An idle job publishes a version after this long. By default its checkpoints come sooner, and publish one each.
+# Shards publish on their own after 2 s.
+_IDLE_SEAL_S = 1.2
 
 
 class IntervalTimer:
@@ -61,10 +65,15 @@ class Schedule:
         self.state_error: WorkerStateError | NonFiniteWeightsError | None = None
 
     def seal(self) -> None:
-        """Create a model version at every sync interval, unless a checkpoint has just created one."""
+        """Create a model version at every sync interval, unless a checkpoint has just created one.
+
+        An idle job creates fewer. Its workers are resting by then, so they report their next batch at once.
+        """
         job, checkpoints = self._job, self._checkpoints
         every_s = seal_s(job.shards, job.plan.serve.sync_interval_s)
         pause_s, seen = every_s, checkpoints.seals
+        known: object = None
+        idle_from_s = 0.0
         while not job.lifecycle.stopped.wait(max(pause_s, _LEAST_PAUSE_S)):
             every_s = seal_s(job.shards, job.plan.serve.sync_interval_s)
             ago_s = job.clock.monotonic_s() - checkpoints.sealed_s
@@ -72,6 +81,11 @@ class Schedule:
                 pause_s, seen = every_s - ago_s, checkpoints.seals
                 continue
             began_s = job.clock.monotonic_s()
+            if (state := (job.members.changes, job.leaders.routing_table.version)) != known:
+                known, idle_from_s = state, began_s + 2 * REST_BEATS * beat_s(job.fleet.workers)
+            if began_s >= idle_from_s and ago_s < _IDLE_SEAL_S:
+                pause_s, seen = every_s, checkpoints.seals
+                continue
             self._attempt(partial(checkpoints.seal, max(every_s, 1.0)))
             # The interval includes the seal. If sealing is slow, training still gets half an interval to
             # itself.

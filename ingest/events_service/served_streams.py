@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from pathlib import Path
 
 # How often an idle read checks whether its client has gone.
-_POLL_S = 0.1
+_POLL_S = 0.25
 # The maximum size of a message, unless it holds a single record.
 _MOST_BYTES = 4 << 20
 

@@ -25,13 +25,13 @@ if TYPE_CHECKING:
 
 # The number of chunks to prefetch per partition.
 _DEPTH = 2
-# How long to wait for an idle source.
-_WAIT_S = 0.05
+# How long to wait for an idle source: at first, and after so many empty polls.
+_WAIT_S, _IDLE_WAIT_S, _IDLE_POLLS = 0.05, 0.25, 100
 # How often to check a source for new partitions.
 _POLL_EVERY_S = 5.0
 # How long to wait for a lagging partition that has more records.
 _TIMEOUT_S = 0.05
-# An idle partition responds many times a second. A longer gap is a pause of this process, of the log's
+# An idle partition responds several times a second. A longer gap is a pause of this process, of the log's
 # process, or of the network.
 _MOMENT_S = 1.0
 # Producers that could not deliver during a pause retry within this time.
@@ -305,7 +305,7 @@ class JoinInputs:
 
     def _answers(self, stream: str, partition: str, begin: int) -> Iterator[_Poll]:
         source = self._sources[stream]
-        taken_us, was_quiet = self.newest_us, True
+        taken_us, quiet_polls = self.newest_us, 1
         for chunk in source.read(partition, begin):
             if self._closed.is_set():
                 return  # a silent source never yields, so its thread must stop here
@@ -316,8 +316,8 @@ class JoinInputs:
                 self._has_responded.set()
             if chunk.is_quiet:
                 wait = getattr(source, "wait", None)
-                if self._rest_s and not was_quiet:
+                if self._rest_s and not quiet_polls:
                     self._closed.wait(self._rest_s)
                 elif wait is not None:
-                    wait(_WAIT_S)
-            taken_us, was_quiet = self.newest_us, chunk.is_quiet
+                    wait(_WAIT_S if quiet_polls < _IDLE_POLLS else _IDLE_WAIT_S)
+            taken_us, quiet_polls = self.newest_us, quiet_polls + 1 if chunk.is_quiet else 0

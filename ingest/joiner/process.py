@@ -65,6 +65,8 @@ _MOST_UNSAVED, _MOST_UNWRITTEN_BYTES = 1 << 17, 32 << 20
 _KEEP_EVERY_S = 10.0
 _MOST_GATHERED_BYTES = 8 << 20
 _TAKE_S = 0.05
+# With nothing to commit, the joiner waits this many times as long. A poll of any partition ends the wait.
+_IDLE_TAKES = 10
 # A join step costs milliseconds, however few records it has. Live records are therefore gathered until the
 # next commit, but no longer than this (ADR 0105).
 _LONGEST_GATHER_S = 0.1
@@ -205,7 +207,11 @@ class JoinerProcess(Closing):
         """Read the next chunk of input, and join and commit if it is time. Return False once both streams end."""
         left_s = self._join_at_s - self._clock.monotonic_s()
         has_work = self._gathered or self._joiner.is_reloading
-        taken = self._inputs.take(min(max(left_s, 0.0), _TAKE_S) if has_work else _TAKE_S)
+        is_behind = self._joiner.watermark_us < self._inputs.watermark_us() - 1
+        wait_s = _TAKE_S * (
+            1 if self._unsaved or self._unwritten_bytes or is_behind else _IDLE_TAKES
+        )
+        taken = self._inputs.take(min(max(left_s, 0.0), _TAKE_S) if has_work else wait_s)
         if taken is not None:
             self._gather(taken)
         now_s = self._clock.monotonic_s()

@@ -160,7 +160,7 @@ class TopicConsumer:
             readings, thread = self._readings.values(), threading.get_ident()
             mine = [own for own in readings if own.thread == thread]
             if not any(own.messages for own in mine or readings):
-                self._fetch(timeout_s)
+                self._fetch(min(timeout_s, _FETCH_S))  # other threads need the lock
 
     def bounds(self, partition: int, timeout_s: float) -> tuple[int, int]:
         """Return a partition's oldest offset and its end offset. Raises KafkaException."""

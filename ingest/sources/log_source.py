@@ -26,8 +26,8 @@ if TYPE_CHECKING:
     from trilith.ingest.stream.events import EventChunk
 
 # The interval of polling a log that another process writes. With many logs, each reader polls less often, so
-# that the total cost stays about the same.
-_POLL_S, _SLOWEST_POLL_S = 0.002, 0.02
+# that the total cost stays about the same. After so many empty polls, the slowest interval applies.
+_POLL_S, _SLOWEST_POLL_S, _IDLE_POLLS = 0.002, 0.02, 1_000
 # How long clients retry sending their records (ingest.events_service.sender).
 _HELD_US = 180_000_000
 
@@ -94,6 +94,7 @@ class LogSource:
         self._names = LogNames()
         self._read_to: dict[str, tuple[int, int]] = {}
         self._finding = threading.Lock()
+        self._empty_polls = 0
         self._find()
         if not self._logs and follow:
             self._make_empty()
@@ -161,14 +162,18 @@ class LogSource:
     def wait(self, timeout_s: float) -> None:
         """Wait for records in the logs that this thread reads, or in any log if it reads none."""
         poll_s, thread = min(_POLL_S * len(self._logs), _SLOWEST_POLL_S), threading.get_ident()
+        if self._empty_polls >= _IDLE_POLLS:
+            poll_s = _SLOWEST_POLL_S
         with local_writers.listening(self._awaited(thread)) as grown:
             for _ in range(max(1, round(timeout_s / poll_s))):
                 ends = self._awaited(thread).items()
                 if any(self._logs[identity].watermark().end > end for identity, end in ends):
+                    self._empty_polls = 0
                     return
                 if grown is not None:
                     grown.wait(timeout_s)
                     return
+                self._empty_polls += 1
                 self._pause(min(poll_s, timeout_s))
 
     def _awaited(self, thread: int) -> dict[str, int]:

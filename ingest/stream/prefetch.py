@@ -55,7 +55,7 @@ class Prefetcher(Closing, Generic[T]):
         self._finished = False
         self._closed = False
         # Whether the consumer is waiting for an item, and whether the producer is waiting for space.
-        self._is_awaited = self._is_full = False
+        self._is_awaited = self._is_full = self._is_woken = False
         self._thread = threading.Thread(target=self._run, name="prefetch", daemon=True)
         self._thread.start()
 
@@ -74,14 +74,26 @@ class Prefetcher(Closing, Generic[T]):
         """
         return self._next(timeout_s)
 
+    def wake(self) -> None:
+        """End the current or next wait of next_within() early. Thread-safe."""
+        with self._changed:
+            self._is_woken = True
+            self._changed.notify_all()
+
     def _next(self, timeout_s: float | None) -> T | Literal[Idle.IDLE]:
         if not self._ready:
             with self._changed:
                 self._is_awaited = True
                 self._changed.wait_for(
-                    lambda: self._ready or self._finished or self._closed, timeout_s
+                    lambda: (
+                        self._ready
+                        or self._finished
+                        or self._closed
+                        or (timeout_s and self._is_woken)
+                    ),
+                    timeout_s,
                 )
-                self._is_awaited = False
+                self._is_awaited = self._is_woken = False
         # Read this flag first, so that the last item is already queued if it is set.
         has_ended = self._finished
         if self._closed:

@@ -49,8 +49,8 @@ if TYPE_CHECKING:
     from trilith.worker.stream.batching import Sizes
     from trilith.worker.stream.slates import SlateKeys
 
-# How long an idle live stream waits before it checks whether to stop.
-_QUIET_S = 0.02
+# How long an idle live stream waits before it checks whether to stop: at first, and after so many waits.
+_QUIET_S, _IDLE_S, _IDLE_WAITS = 0.02, 0.1, 50
 # The attempts to reread records that a shard lacks, which take at least two and a half minutes.
 _MOST_ATTEMPTS = 256
 _PREVIEWED_PARTITIONS = 4
@@ -114,6 +114,7 @@ class StreamReader:
         self._earliest: dict[str, int] = {}
         self._context = TimeContext((clock or SystemClock()).now_us, self._first_times)
         self._first: list[int] = []
+        self._waits = 0
 
     def read(
         self,
@@ -217,7 +218,8 @@ class StreamReader:
     def _wait(self, source: LiveSource) -> bool:
         """Wait for new records. Return False if reading should stop."""
         if not self._is_over():
-            source.wait(_QUIET_S)
+            self._waits += 1
+            source.wait(_QUIET_S if self._waits < _IDLE_WAITS else _IDLE_S)
         return not self._is_over()
 
     def _timed(self, partition: str, begin: int, *, limit: int | None) -> Iterator[TimedChunk]:
@@ -234,6 +236,8 @@ class StreamReader:
                 if chunk.chunk.is_silent and source is not None and self._wait(source):
                     continue  # wait for the partition's server to return
                 return  # the remaining records, which some shard has applied, are lost
+            if not chunk.chunk.is_quiet:
+                self._waits = 0
             yield chunk.within(begin, limit)
             if limit is not None and chunk.chunk.span.end >= limit:
                 return

@@ -28,7 +28,8 @@ if TYPE_CHECKING:
     from trilith.cluster.fleet.ray.shipping import Shipped
     from trilith.cluster.progress import RunProgress
 
-_POLL_S = 0.25
+# The interval between polls, and the longer one after so many polls in which a job had no news.
+_POLL_S, _IDLE_POLL_S, _IDLE_POLLS = 0.25, 1.0, 8
 _POLL_DEADLINE_S = 10.0
 # Ray restarts a coordinator in seconds. After this long, a command that waits for the end of the stream gives up.
 _LOST_S = 180.0
@@ -89,6 +90,7 @@ class ClusterRun:
         """
         poll: JobPoll | None = None
         lost_since_s: float | None = None
+        examples, quiet_polls = 0, 0
         while not stop.is_set():
             try:
                 poll = self._look()
@@ -113,7 +115,9 @@ class ClusterRun:
                 if self._report(poll, on_progress) and not hold:
                     self._has_reached_end = poll.failure is None
                     return poll
-            stop.wait(_POLL_S)
+                before, examples = examples, poll.progress.examples if poll.progress else -1
+                quiet_polls = quiet_polls + 1 if 0 <= before == examples and not poll.said else 0
+            stop.wait(_POLL_S if quiet_polls < _IDLE_POLLS else _IDLE_POLL_S)
         return poll
 
     def finish(self, *, digest: bool = False) -> JobResult:

@@ -8,8 +8,8 @@ from typing import TYPE_CHECKING
 if TYPE_CHECKING:
     from trilith.base.clock import Clock
 
-# A command polls four times a second. After this long without a poll, it counts as gone.
-_GONE_S = 2.0
+# A command polls at least once a second. After this long without a poll, it counts as gone.
+_GONE_S = 3.0
 
 
 class Followers:

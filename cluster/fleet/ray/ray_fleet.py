@@ -10,9 +10,10 @@ from typing import TYPE_CHECKING, Any, Protocol
 
 from trilith.base.errors import JobBusyError, PsError, SpecError
 from trilith.cluster.coordinator.operation_tracker import NO_REPORTER
+from trilith.cluster.coordinator.pace import is_slowed
 from trilith.cluster.errors import ClusterTooSmallError
 from trilith.cluster.fleet.ray.actors import end, make_member
-from trilith.cluster.fleet.ray.calls import call
+from trilith.cluster.fleet.ray.calls import call, submit
 from trilith.cluster.fleet.ray.capacity import check_capacity, free_text, wanted_text
 from trilith.cluster.fleet.ray.ending import end_surplus
 from trilith.cluster.fleet.ray.events_place import MachineGoneError
@@ -305,7 +306,11 @@ class RayFleet:
         return {name: fault for name, fault in faults if fault is not None}
 
     def nudge(self) -> None:
-        """Do nothing, because the regular heartbeats are frequent enough."""
+        """Wake the workers, which may be resting. Other heartbeats keep their intervals."""
+        for member in () if is_slowed(self.workers) else self._workers:
+            if member.process is not None:
+                with suppress(PsError):
+                    submit(member.name, member.handle, "nudge")
 
     def wait_for_change(self, timeout_s: float) -> bool:
         return self._watch.wait_for_change(timeout_s)

@@ -33,7 +33,7 @@ if TYPE_CHECKING:
 logger = logging.getLogger(__name__)
 
 # How long a round waits for events. This also bounds the delay until a new actor is noticed.
-_ROUND_S = 0.1
+_ROUND_S, _ALL_UP_ROUND_S = 0.1, 0.25
 # Ray needs over a second to restart a process, and calls fail immediately until then.
 _AGAIN_S = 0.1
 # An actor whose constructor failed is likely to fail again.
@@ -254,7 +254,8 @@ class ActorWatcher:
             return
         # A round costs time for every actor, so a ping response does not end it. Responses are collected
         # after it.
-        round_s = max(_ROUND_S, min(len(members) / _VISITS_PER_S, _PULSE_S / 2))
+        least_s = _ALL_UP_ROUND_S if all(member.process for member in members) else _ROUND_S
+        round_s = max(least_s, min(len(members) / _VISITS_PER_S, _PULSE_S / 2))
         ray.wait(news, num_returns=1, timeout=round_s, fetch_local=False)
         ready, _ = ray.wait([*pending], num_returns=len(pending), timeout=0, fetch_local=False)
         for ref in ready:

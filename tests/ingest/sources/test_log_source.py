@@ -69,6 +69,23 @@ def test_waiting_ends_with_the_next_record(tmp_path: Path) -> None:
         assert len(pauses) == 5
 
 
+def test_an_idle_log_is_polled_less_often_until_it_grows(tmp_path: Path) -> None:
+    with writer(tmp_path) as log:
+        local_writers.closed(log.identity)
+        pauses: list[float] = []
+        source = LogSource(tmp_path, pause=pauses.append)
+        chunks = source.read(source.partitions()[0], 0)
+        until_quiet(chunks)
+        for _ in range(3):
+            source.wait(1.0)
+        assert (pauses[0], pauses[-1], sum(pauses)) == (0.002, 0.02, pytest.approx(3.0))
+        log.append(numbered(0))
+        source.wait(1.0)
+        until_quiet(chunks)
+        source.wait(0.01)
+        assert pauses[-1] == 0.002
+
+
 def test_a_writer_of_this_process_wakes_its_readers_until_it_closes(tmp_path: Path) -> None:
     with writer(tmp_path) as log:
         with local_writers.listening([log.identity, "another log"]) as grown:

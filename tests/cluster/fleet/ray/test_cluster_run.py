@@ -99,6 +99,14 @@ def ray(monkeypatch: pytest.MonkeyPatch) -> Cluster:
     return Cluster(monkeypatch)
 
 
+def test_a_job_without_news_is_polled_less_often(ray) -> None:
+    counts, waits = [5] * 10 + [6], []
+    ray.glances = [JobPoll("first", None, (), SimpleNamespace(examples=n)) for n in counts]
+    stop = SimpleNamespace(is_set=lambda: not ray.glances, wait=waits.append)
+    ray._run().follow(stop, print, hold=True)
+    assert waits == [0.25] * 8 + [1.0, 1.0, 0.25]
+
+
 @pytest.mark.parametrize("has_head", [True, False])
 def test_serve_waits_for_a_silent_coordinator_until_it_is_stopped(ray, has_head) -> None:
     with ray.running() as run:

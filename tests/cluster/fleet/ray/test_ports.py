@@ -1,4 +1,4 @@
-"""The deadlines and arguments of calls to a shard actor."""
+"""The deadlines and arguments of calls to a job's actors."""
 
 from unittest.mock import Mock
 
@@ -22,15 +22,19 @@ def test_a_restore_is_awaited_until_it_makes_no_progress(monkeypatch):
     assert [call.kwargs["timeout"] for call in get.call_args_list] == [600, 599, 100]
 
 
-def test_a_shard_gets_the_memory_share_of_the_number_of_shards_that_it_loads(monkeypatch):
+def fleet_of(monkeypatch, workers=1):
     for name, result in {"saved_size": None, "replica_groups": {}, "groups_held": []}.items():
         monkeypatch.setattr(ray_fleet, name, Mock(return_value=result))
     for name in ("_reserve", "_wait_ready"):
         monkeypatch.setattr(ray_fleet.RayFleet, name, Mock())
     monkeypatch.setattr(ray, "get", Mock())
     factory = Mock(events=None, rows_bytes=lambda shards: 800 // shards)
-    plan = ClusterSection(shards=4, standbys=0, workers=1, replicas=0)
-    fleet = ray_fleet.RayFleet("job", plan, factory, Mock(), Mock(), print)
+    plan = ClusterSection(shards=4, standbys=0, workers=workers, replicas=0)
+    return ray_fleet.RayFleet("job", plan, factory, Mock(), Mock(), print)
+
+
+def test_a_shard_gets_the_memory_share_of_the_number_of_shards_that_it_loads(monkeypatch):
+    fleet = fleet_of(monkeypatch)
     fleet.resize(4, 1.0)
     fleet.resize(2, 1.0)
     [instance] = fleet.instances(0)
@@ -50,3 +54,12 @@ def test_surplus_shards_do_not_lower_the_share_of_the_others(monkeypatch):
     monkeypatch.setattr(Spreader, "placed", lambda _: placed)
     monkeypatch.setattr(ray, "nodes", lambda: [{"NodeID": "a", "Resources": {"memory": 9.0}}])
     assert actor_factory._machines(Mock(), 2) == [(9, ["shard", "shard", "worker"])]
+
+
+@pytest.mark.parametrize(("workers", "calls"), [(2, 1), (33, 0)])
+def test_the_live_workers_of_a_small_job_are_nudged(monkeypatch, workers, calls):
+    fleet, actor = fleet_of(monkeypatch, workers), Mock()
+    fleet.members[0].process, fleet.members[0].handle = "up", actor
+    fleet.members[1].handle = actor
+    fleet.nudge()
+    assert actor.nudge.remote.call_count == calls

@@ -1,0 +1,54 @@
+"""An idle job sends fewer messages, but is as quick as before to train and to obey."""
+
+from __future__ import annotations
+
+from unittest.mock import Mock
+
+import pytest
+
+from tests.simulation.served import served_counts
+from tests.simulation.stream import expected_counts
+
+LENGTHS = {"p": 40}
+
+
+@pytest.fixture
+def idle(make_world):
+    def make(**settings):
+        usual = {"sync_interval_s": 0.25, "checkpoint_every_s": 1.0, "pace_s": 0.0}
+        world = make_world(lengths=LENGTHS, replicas=1, **usual | settings)
+        world.stream.limit = 10
+        world.start()
+        world.train_to(10)
+        world.scheduler.sleep(4.0)
+        return world
+
+    return make
+
+
+@pytest.mark.parametrize(("checkpoint_every_s", "seals"), [(1.0, 20), (60.0, 16)])
+def test_an_idle_job_publishes_and_reports_about_once_a_second(idle, checkpoint_every_s, seals):
+    world = idle(checkpoint_every_s=checkpoint_every_s)
+    members, checkpoints = world.coordinator.job.members, world.coordinator.checkpoints
+    members.record, before = Mock(wraps=members.record), checkpoints.seals
+    world.scheduler.sleep(20.0)
+    assert checkpoints.seals - before == pytest.approx(seals, abs=2)
+    assert members.record.call_count == pytest.approx(20, abs=1)
+
+
+@pytest.mark.parametrize("later_s", [0.0, 0.25, 0.5, 0.75])
+def test_the_first_batch_after_a_rest_is_served_within_the_sync_interval(idle, later_s):
+    world = idle(checkpoint_every_s=60.0)
+    replica = world.cluster.replica_instances[0].program.replica
+    world.scheduler.sleep(later_s)
+    world.train_to(20)
+    world.scheduler.sleep(0.35)
+    assert served_counts(replica, LENGTHS) == expected_counts({"p": 20}, {})
+
+
+def test_a_nudged_worker_stops_waiting_for_its_stream(idle):
+    world = idle(is_local=True, checkpoint_every_s=60.0)
+    for _ in range(5):
+        began_s = world.scheduler.monotonic_s()
+        world.coordinator.checkpoints.commit()
+        assert world.scheduler.monotonic_s() - began_s < 0.1
