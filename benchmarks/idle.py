@@ -126,9 +126,13 @@ class Job:
             "label": {"column": "click"},
             "model": {"kind": "deepfm"},
             "statistics": "auto",
-            "events": {"listen": "127.0.0.1:0"},
+            "events": {"listen": f"127.0.0.1:{free_port()}"},
             "join": {"labels": {"click": {"window": "1s"}}, "lateness": "0s", "idle": "1s"},
-            "serve": {"listen": "127.0.0.1:0", "http": self._http, "impressions": {"item": "item"}},
+            "serve": {
+                "listen": f"127.0.0.1:{free_port()}",
+                "http": self._http,
+                "impressions": {"item": "item"},
+            },
             "admin": {"listen": self.admin},
             "status_page": {"listen": "127.0.0.1:0"},
             "store": {"url": str(folder / "store")},
@@ -172,8 +176,14 @@ def main() -> None:
         stack.enter_context(started(log, "ray", *node, f"--temp-dir={folder}"))
         wait_until(lambda: "--block" in log.read_text())
         serve = "serve", str(job.file), "--cluster", f"127.0.0.1:{port}", "--plain"
-        stack.enter_context(started(folder / "job.log", "trilith", *serve))
-        wait_until(job.show)
+        command = stack.enter_context(started(folder / "job.log", "trilith", *serve))
+
+        def is_serving() -> object:
+            if command.status() == psutil.STATUS_ZOMBIE:
+                raise RuntimeError((folder / "job.log").read_text())
+            return job.show()
+
+        wait_until(is_serving)
         job.train()
         admin = stack.enter_context(AdminClient(job.admin))
         delays: dict[str, list[float]] = {"first_event_s": [], "snapshot_s": []}
