@@ -74,7 +74,8 @@ def name_of(process: psutil.Process) -> str:
     words = " ".join(process.cmdline())
     for owner in (process, *process.parents()):
         title = "".join(owner.cmdline()[:1]).strip()
-        if title.startswith("ray::") and title != "ray::IDLE":
+        # During a call, the title is the actor's class and method.
+        if title.startswith("ray::") and "." in title:
             return f"job: {title[5:]}" + ("" if owner == process else " (child)")
     if "job.yaml" in words:
         return "job: trilith serve"
