@@ -3,7 +3,7 @@
 import pytest
 
 from tests.cluster.coordinator.test_operations import SKIPS, undoable_rollback
-from trilith.base.errors import JobBusyError, ShardUnavailableError, StoreError
+from trilith.base.errors import JobBusyError, ShardUnavailableError, StoreUnavailableError
 from trilith.cluster.coordinator import checkpoints
 from trilith.cluster.coordinator.checkpoint_store import CheckpointStore
 from trilith.cluster.coordinator.operations import failover, resharding, rollback
@@ -38,10 +38,10 @@ def test_a_large_rollback_takes_effect_with_its_commit(make_world, monkeypatch, 
         failed.append(failure == "dies after" and commit(store, written))
         if failure != "error":
             world.restart(world.cluster.coordinator_instance)
-        raise StoreError("full")
+        raise StoreUnavailableError("full")
 
     monkeypatch.setattr(CheckpointStore, "commit", failing)
-    with pytest.raises((StoreError, JobBusyError)):
+    with pytest.raises((StoreUnavailableError, JobBusyError)):
         world.in_background(lambda: world.target.rollback(epoch, {}, dry_run=False)).result()
     assert failed
     world.wait_for_leaders()

@@ -123,7 +123,7 @@ def test_inspection_adds_up_all_shards(started):
 
 
 def test_a_dry_run_predicts_a_resharding(started):
-    world = started()
+    world = started(sync_interval_s=NEVER_S)  # shards must not create versions meanwhile
     assert world.target.reshard(3, dry_run=True).rows == 0
     world.target.create_snapshot("saved")
     for shards in (0, 1_025, 2):

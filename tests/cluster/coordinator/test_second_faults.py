@@ -191,9 +191,9 @@ def test_a_stop_saves_what_it_can_if_a_shard_never_returns(started):
     checkpoint_at(world, 10)
     world.train_to(20)
     world.leader(1).kill()
-    began_s = world.scheduler.monotonic_s()
+    began_us = world.scheduler.now_us()
     manifest = world.coordinator.stop()
-    assert world.scheduler.monotonic_s() - began_s == pytest.approx(20.0, abs=0.9)
+    assert (manifest.created_us - began_us) / 1e6 == pytest.approx(20.0, abs=0.1)
     assert [chain.positions["p"] for chain in manifest.shards] == [20, 10]
     assert logged(world, "saving the current state") == 1
     assert not world.coordinator.is_finished
