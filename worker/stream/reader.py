@@ -155,6 +155,10 @@ class StreamReader:
         if not only_uneven:
             with closing(self._stage(at, None, place, stop, failures)) as rest:
                 yield from rest if ranks is None else (replace(one, ranks=ranks) for one in rest)
+        elif live(self._source) is not None and self._on_broken is not None:
+            # A broken partition does not end a live job, so it must not end a paused one either.
+            while failures:
+                self._on_broken(failures.pop())
         if failures:
             raise failures[0]
 
@@ -236,8 +240,8 @@ class StreamReader:
                 if chunk.chunk.is_silent and source is not None and self._wait(source):
                     continue  # wait for the partition's server to return
                 return  # the remaining records, which some shard has applied, are lost
-            if not chunk.chunk.is_quiet:
-                self._waits = 0
+            if chunk.chunk.is_silent or not chunk.chunk.is_quiet:
+                self._waits = 0  # retries count their backoff in short waits
             yield chunk.within(begin, limit)
             if limit is not None and chunk.chunk.span.end >= limit:
                 return

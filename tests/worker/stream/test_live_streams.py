@@ -5,6 +5,7 @@ from __future__ import annotations
 import errno
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
+from unittest.mock import Mock
 
 import pytest
 from hypothesis import given
@@ -154,6 +155,34 @@ def test_what_some_shard_has_and_is_gone_from_a_live_stream_is_counted_as_lost()
     )
     found = list(reader.read(["p0"], [{"p0": 0}, {"p0": 5}]))
     assert [len(batch.invalid_records) for batch in found] == [0, 2]
+
+
+def test_catching_up_on_a_deleted_file_does_not_end_a_paused_live_job() -> None:
+    source, broken = growing([[1, 2, 3]], 3, [], 8), list[SourceError]()
+    error = SourceError("p0", 1, "the file is gone")
+    source.read = Mock(side_effect=error)  # type: ignore[method-assign]
+    reader = StreamReader(source, TIMED, columns=("value",), batch_size=10, on_broken=broken.append)
+    [lost] = reader.read(["p0"], [{"p0": 1}, {"p0": 3}], only_uneven=True)
+    assert [invalid.record.offset for invalid in lost.invalid_records] == [1, 2]
+    assert broken == [error]
+
+
+@pytest.mark.parametrize(("is_failing", "last_s"), [(False, 0.1), (True, 0.02)])
+def test_an_idle_stream_is_polled_less_often_unless_it_is_retried(
+    is_failing: bool, last_s: float
+) -> None:
+    """The backoff after an I/O error is counted in polls."""
+    source, waits = growing([[1]], 0, [], 8), list[float]()
+    source.wait = Mock(side_effect=waits.append)  # type: ignore[method-assign]
+    if is_failing:
+        error = SourceError("p0", 0, "stuck")
+        error.__cause__ = OSError(errno.EIO, "stuck")
+        source.read = Mock(return_value=iter(Mock(side_effect=error), None))  # type: ignore[method-assign]
+    reader = StreamReader(
+        source, TIMED, columns=("value",), batch_size=10, is_over=lambda: len(waits) > 100
+    )
+    assert not list(reader.read(["p0"], [{}]))
+    assert (waits[0], waits[-1]) == (0.02, last_s)
 
 
 @pytest.mark.parametrize("is_lacking", [False, True])
