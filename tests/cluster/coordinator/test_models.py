@@ -6,6 +6,7 @@ import numpy as np
 import pytest
 
 from tests.simulation.challenger import NAME, SOURCE
+from tests.simulation.threads import Thread
 from trilith.base.errors import JobBusyError, NoCheckpointError, SpecError
 from trilith.cluster.coordinator import model_scores
 from trilith.cluster.coordinator.model_scores import compared
@@ -200,3 +201,23 @@ def test_a_difference_has_a_margin_from_twenty_windows_on():
     # Student's t with 13 degrees of freedom, times the standard error from successive differences.
     assert margin == pytest.approx(2.16 * np.log(2) / np.sqrt(2 * 20), rel=0.01)
     assert compared(windows(*scores, 0.5), windows(*scores, 0.5)).margin == 0
+
+
+def test_no_thread_of_a_job_keeps_its_process_alive(world, monkeypatch):
+    start, started = Thread.start, {}
+
+    def recorded(thread):
+        started[thread.name] = thread.daemon
+        start(thread)
+
+    monkeypatch.setattr(Thread, "start", recorded)
+    add(world, NAME)
+    add(world, "b")
+    world.unreadable = {"b"}
+    world.replace_coordinator()
+    world.restart(world.cluster.replica_instances[0])
+    world.until(lambda: {"block-follower", "store-follower"} <= started.keys(), "it follows")
+    world.target.reshard(1, dry_run=False)
+    world.until(lambda: "changeover" in started, "the replica switches")
+    assert {"supervise", "compact", "holds", "models", "trainer"} <= started.keys()
+    assert [name for name, is_daemon in started.items() if not is_daemon] == []

@@ -2,6 +2,7 @@
 
 from dataclasses import replace
 
+import numpy as np
 import pytest
 
 from tests.cluster.coordinator.world import NEVER_S
@@ -15,10 +16,11 @@ from trilith.cluster.coordinator.stream_state import (
     metrics_of,
     reset_metrics_notes,
     state_in,
+    summary_of,
     uneven_partitions,
 )
 from trilith.ps.store.manifest import ShardChain
-from trilith.worker.metrics.progressive import MetricsSpec
+from trilith.worker.metrics.progressive import MetricsSpec, ProgressiveMetrics
 from trilith.worker.state import WorkerState
 
 
@@ -264,3 +266,29 @@ def test_a_partition_is_uneven_if_any_shard_is_at_another_offset():
     reached = [{"same": 5, "ahead": 6, "begun": 1, "unread": 0}, {"same": 5, "ahead": 5}]
     chains = [ShardChain(shard, None, (), positions) for shard, positions in enumerate(reached)]
     assert uneven_partitions(make_manifest(1, chains)) == {"ahead", "begun"}
+
+
+@pytest.mark.parametrize("spec", [{}, {"impressions": True}, {"of_numbers": True}])
+def test_a_summary_has_the_metrics_of_a_window_once_one_has_closed(spec):
+    metrics = ProgressiveMetrics(MetricsSpec(8, 8, window_s=1.0, frozen_s=None, **spec))
+    labels, found = np.array([1, 0], np.float32), []
+    for second, score in enumerate((0.75, 0.25)):
+        scores, times_us = np.array([score, 1 - score], np.float32), np.full(2, second * 1_000_000)
+        metrics.update(scores, labels, times_us, records=np.full(2, second))
+        found.append(summary_of(metrics))
+    first, second = found
+    recent = [name for name in first if name.startswith("window_")]
+    assert ("window_mrr" in recent, "window_rmse" in recent) == (
+        "impressions" in spec,
+        "of_numbers" in spec,
+    )
+    for name in recent:
+        total = first[name.removeprefix("window_")]
+        assert total is not None
+        assert (first[name], second[name]) == (None, pytest.approx(total))
+
+
+def test_coverage_is_reported_only_in_total():
+    names = summary_of(ProgressiveMetrics(MetricsSpec(top_k=5, has_labels=False))).keys()
+    assert {"hr@5", "hr@5_margin", "window_hr@5", "coverage@5"} <= names
+    assert not {"window_coverage@5", "auc", "served_share"} & names

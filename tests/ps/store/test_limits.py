@@ -5,6 +5,7 @@ from dataclasses import replace
 import numpy as np
 import pytest
 
+from tests.ps.store.blocks_by_hand import table_delta
 from tests.ps.store.leases import LEASE_S, elsewhere, take
 from tests.ps.store.manifests import DESCRIPTION, chain, make_manifest
 from trilith.base.clock import ManualClock
@@ -13,7 +14,7 @@ from trilith.ps.block.block import Cursor
 from trilith.ps.store import base_format, manifest, size_limit
 from trilith.ps.store.age import CheckpointAges, ages_by_stamps
 from trilith.ps.store.base_format import BaseFileSection, BaseTable, section_ends
-from trilith.ps.store.checkpoint_reader import bucket_windows
+from trilith.ps.store.checkpoint_reader import CheckpointReader, bucket_windows
 from trilith.ps.store.compaction import runs_to_merge
 from trilith.ps.store.inventory import Inventory
 from trilith.ps.store.lease import current_holder
@@ -29,8 +30,8 @@ from trilith.ps.store.names import (
 from trilith.ps.store.opening import open_location
 from trilith.ps.store.resume import ThrottledProgress
 from trilith.ps.store.retention import plan
-from trilith.ps.store.rows import BucketRange, bucket_ranges
-from trilith.ps.store.settings import KeepSection
+from trilith.ps.store.rows import BucketRange, bucket_ranges, buckets_of, in_buckets
+from trilith.ps.store.settings import CompactSection, KeepSection, StoreSection
 
 SECOND_US = 1_000_000
 
@@ -302,3 +303,24 @@ def test_a_lease_is_attempted_16_times(tmp_path, clock, monkeypatch, lost):
     else:
         with pytest.raises(StoreUnavailableError, match="16 other processes in a row"):
             take(store, clock)
+
+
+def test_each_bucket_is_read_from_exactly_one_shard(tmp_path):
+    reader = CheckpointReader(open_location(str(tmp_path)), make_manifest(1))
+    assert [reader.shard_of(bucket) for bucket in (0, 511, 512, 1_023)] == [0, 0, 1, 1]
+    rows = table_delta(np.random.default_rng(0), (1, 0), range(5_000), range(5_000))
+    buckets = buckets_of(rows.fids)
+    for first, end in ((0, 1_023), (1, 1_024), (511, 512)):
+        inside, found = (
+            rows.fids[(buckets >= first) & (buckets < end)],
+            in_buckets(rows, first, end),
+        )
+        assert found.fids.tolist() == found.removed.tolist() == inside.tolist()
+
+
+def test_the_store_has_its_documented_defaults():
+    store = StoreSection("store")
+    assert store.keep == KeepSection(1_000, None, None, 86_400.0, 30.0)
+    assert store.compact_after == CompactSection(1.0, 300, 512 * 2**20)
+    assert [store.interval_s(sync_s) for sync_s in (0.25, 5.0)] == [1.0, 5.0]
+    assert replace(store, checkpoint_every_s=0.1).interval_s(5.0) == 0.1

@@ -181,3 +181,23 @@ def test_the_rows_of_earlier_releases_are_padded_with_zeros_at_the_end():
     rows = table_delta(np.random.default_rng(0), (2, 0), [1, 2])
     assert padded(rows, 2) is padded(rows, 1) is rows
     assert padded(rows, 3).weights.tolist() == [[*row, 0] for row in rows.weights.tolist()]
+
+
+@pytest.mark.parametrize(
+    ("layer", "faults"),
+    [
+        (replace(LAYER, state_size=9), ["optimizer state is 9 in the job, 8 in the store"]),
+        (replace(LAYER, shape=(3, 2), state_size=6, parts=((("user", 3),), None)), []),
+        (
+            replace(LAYER, shape=(4, 3), state_size=12),
+            ["shape is [4, 3] in the job, [4, 2] in the store"],
+        ),
+        (
+            replace(LAYER, parts=((("other", 4),), None)),
+            ["its stored weights were trained on none of the job's current inputs"],
+        ),
+    ],
+)
+def test_a_layers_state_may_change_size_only_with_its_inputs(layer, faults):
+    found = differences(STORED, changed(dense={"mlp.w": layer}))
+    assert found == [f"dense variable mlp.w: {fault}" for fault in faults]

@@ -1,0 +1,158 @@
+"""A restarted job takes up its hold, its stage and its retention where they were."""
+
+from dataclasses import replace
+from types import SimpleNamespace
+
+import pytest
+
+from tests.cluster.coordinator.world import NEVER_S
+from trilith.base.errors import NoStoreError, SpecError
+from trilith.cluster.coordinator.operations import guard
+from trilith.cluster.coordinator.ownership import Partitions
+from trilith.cluster.coordinator.recovery import FittedPlan, check_plan
+from trilith.ingest.errors import SourceError
+from trilith.ps.store.catalog import CheckpointCatalog
+from trilith.ps.store.names import SERVING
+from trilith.ps.store.resume import ResumeSpec
+
+
+@pytest.fixture
+def held(make_world, monkeypatch):
+    """A job whose guard holds publishing at a checkpoint, and which records its webhook's events."""
+    world = make_world(replicas=1, has_guard=True, lengths={"p": 60})
+    world.events = []
+    world.stream.limit = 10
+    world.start()
+    hook = SimpleNamespace(tell=world.events.append, close=lambda _: None)
+    world.target._guard._webhook = hook
+    monkeypatch.setattr(guard, "Webhook", lambda _: hook)
+    for offset in (10, 20):
+        world.train_to(offset, saved=True)
+        world.scheduler.sleep(1.0)
+    world.cluster.has_bad_data = True
+    world.until(lambda: world.events, "the guard has raised its alarm")
+    return world
+
+
+def test_the_webhook_gets_the_reasons_and_the_checkpoint_of_a_hold(held):
+    hold = held.coordinator.job.publishing.hold
+    held.cluster.has_bad_data = False
+    held.until(lambda: held.events[1:], "the hold has ended")
+    assert [(event["event"], event["reasons"], event["epoch"]) for event in held.events] == [
+        ("held", ["bad data"], hold.checkpoint.epoch),
+        ("released", [], None),
+    ]
+    assert held.events[1]["text"] == "job: publishing resumes: the data is normal again"
+    assert CheckpointCatalog(held.cluster.store).survey().pins == {}
+
+
+@pytest.mark.parametrize("has_record", [True, False])
+def test_a_successor_keeps_the_hold_even_if_only_its_snapshot_was_saved(held, has_record):
+    hold = held.coordinator.job.publishing.hold
+    if not has_record:
+        held.cluster.store.delete([SERVING])
+    found = held.replace_coordinator().job.publishing.hold
+    reasons = hold.reasons if has_record else ("publishing was held when the job stopped",)
+    assert (found.checkpoint, found.reasons) == (hold.checkpoint, reasons)
+    assert f"still held at the checkpoint of epoch {hold.checkpoint.epoch};" in "".join(
+        held.messages
+    )
+
+
+def test_a_job_without_a_store_trains_to_its_end_but_has_no_checkpoints(make_world):
+    world = make_world(shards=1)
+    world.cluster.plan = plan = replace(world.cluster.plan, store=None)
+    assert check_plan(plan, ResumeSpec()) == FittedPlan(plan)
+    coordinator = world.start()
+    world.train_to(None)
+    status = world.target.status()
+    assert (status.state, status.store, status.examples) == ("finished", None, 70)
+    assert status.generation == coordinator.job.store.draw() - 1 == 3
+    for operation in (world.target.checkpoints, lambda: world.target.failover(0)):
+        with pytest.raises(NoStoreError):
+            operation()
+    assert (coordinator.stop(to_end=True), coordinator.is_finished) == (None, True)
+
+
+class Source:
+    """A source with a retention policy."""
+
+    def __init__(self, *names):
+        self.names, self.kept = list(names), None
+
+    def partitions(self):
+        return self.names
+
+    def read(self, *_):
+        return iter(())
+
+    def keep(self, job, positions):
+        self.kept = job, positions
+
+
+def partitions(*, is_staged, history=("history@5/a",)):
+    found = Partitions(source := Source("a", "b"), pytest.fail)
+    if is_staged:
+        stages = {"history": Source(*history), "live": Source("live@5/a")}
+        found.staged, found.stage = SimpleNamespace(stage=stages.get), "history"
+    return found, source
+
+
+@pytest.mark.parametrize(
+    ("saved", "names"),
+    [
+        ([], ["history@5/a"]),
+        (["history@5/a"], ["history@5/a"]),
+        (["history@5/a", "live@5/a"], ["live@5/a"]),
+    ],
+)
+def test_a_job_resumes_in_the_stage_of_its_checkpoint(saved, names):
+    found, _ = partitions(is_staged=True)
+    found.stage = "live"
+    found.take_up(dict.fromkeys(saved, 1), 0, 1)
+    found.check()
+    assert found.names(()) == names
+
+
+def test_stages_cannot_be_added_or_removed_and_need_a_history():
+    for is_staged, saved, why in ((True, "a", "without stages"), (False, "live@5/a", "in stages")):
+        with pytest.raises(SpecError, match=f"trained {why}"):
+            partitions(is_staged=is_staged)[0].take_up({saved: 1}, 0, 1)
+    found, _ = partitions(is_staged=True, history=())
+    with pytest.raises(SourceError, match="has no records"):
+        found.check()
+    found.stage = "live"
+    found.check()
+
+
+@pytest.mark.parametrize(
+    ("passes", "is_staged", "offset"), [(1, False, 7), (2, False, 0), (2, True, 7)]
+)
+def test_a_source_keeps_all_records_only_for_a_later_pass(passes, is_staged, offset):
+    found, source = partitions(is_staged=is_staged)
+    found.keep("job", {"a": 7}, passes)
+    assert source.kept == ("job", {"a": offset, "b": 0})
+
+
+def test_only_a_resume_from_an_earlier_checkpoint_is_committed_at_once(make_world):
+    world = make_world(lengths={"p": 40}, checkpoint_every_s=NEVER_S)
+    world.stream.limit = 10
+    world.start()
+    world.train_to(10)
+    early = world.coordinator.checkpoints.commit()
+    world.train_to(20)
+    last, world.stream.limit = world.coordinator.stop(), 0
+    assert world.start().job.store.newest.at == last.at
+    world.coordinator.stop()
+    world.start(ResumeSpec(early.at.epoch))
+    assert (world.newest().positions, world.newest().at.epoch > last.at.epoch) == ({"p": 10}, True)
+
+
+@pytest.mark.parametrize(
+    ("stage", "names"),
+    [("history", ["history@5/a", "history@5/gone"]), ("live", ["live@5/a", "live@5/gone"])],
+)
+def test_a_deleted_partition_is_assigned_in_its_stage_if_shards_differ_in_it(stage, names):
+    found, _ = partitions(is_staged=True)
+    found.stage, found.uneven = stage, frozenset({"history@5/gone", "live@5/gone", "live@5/a"})
+    assert found.names(()) == names

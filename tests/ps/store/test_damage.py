@@ -1,0 +1,344 @@
+"""Files with valid checksums but wrong contents are rejected, as are files that vanish while they are read."""
+
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
+
+import msgpack
+import numpy as np
+import pytest
+import xxhash
+
+from tests.ps.store.blocks_by_hand import held_by, make_block, table_delta, write_base
+from tests.ps.store.leases import elsewhere, take
+from tests.ps.store.manifests import chain, make_manifest
+from tests.ps.store.models import specs
+from tests.ps.store.test_verify import fill
+from trilith.base.errors import (
+    CorruptFileError,
+    ForeignBlockError,
+    NoCheckpointError,
+    ShapeError,
+    SpecError,
+    StoreInUseError,
+    StoreUnavailableError,
+)
+from trilith.ps.block.block import Cursor
+from trilith.ps.store import base_format, base_reader, block_file
+from trilith.ps.store.base_reader import BaseReader
+from trilith.ps.store.base_writer import BaseWriter
+from trilith.ps.store.block_file import read_block, read_in_pieces, write_block
+from trilith.ps.store.catalog import CheckpointCatalog
+from trilith.ps.store.checkpoint_reader import ChainReader
+from trilith.ps.store.definition import Definition, read_definition, write_definition
+from trilith.ps.store.envelope import FileKind, open_record, seal_record
+from trilith.ps.store.lease_record import LeaseRecord, encode_lease
+from trilith.ps.store.manifest import encode_manifest
+from trilith.ps.store.names import (
+    SERVING,
+    base_name,
+    block_name,
+    lease_name,
+    manifest_name,
+    merged_at,
+    retired_name,
+    snapshot_file,
+)
+from trilith.ps.store.opening import open_location
+from trilith.ps.store.resume import Restorer, ResumeSpec
+from trilith.ps.store.retired import write_retired
+from trilith.ps.store.serving_record import ServingRecord, read_serving_record, write_serving_record
+from trilith.ps.store.verify import verify
+
+RNG = np.random.default_rng(0)
+ROWS = {"users": table_delta(RNG, (3, 2), range(50))}
+SUM = bytes(16)
+
+
+@pytest.fixture
+def store(tmp_path):
+    return open_location(str(tmp_path))
+
+
+@pytest.mark.parametrize(
+    ("width", "sections", "fault"),
+    [
+        (1 << 20, [[1, 0, SUM], [1_024, 0, SUM]], "its footer declares"),
+        ((1 << 20) + 1, [[1_024, 0, SUM]], "footer table"),
+        (1, [[1_024, 1 << 40, SUM]], "its footer declares"),
+        (1, [[1_024, (1 << 40) + 1, SUM]], "footer section"),
+        (1, [[5, 0, SUM], [5, 0, SUM], [1_024, 0, SUM]], "invalid bucket range"),
+        (1, [[5, 0, SUM], [4, 0, SUM], [1_024, 0, SUM]], "invalid bucket range"),
+        (1, [[1_023, 0, SUM]], "ends early"),
+        (1, [[1_024, 0, bytes(15)]], "checksum of 15 bytes"),
+        (1, [[1_024, 0, bytes(17)]], "checksum of 17 bytes"),
+        (None, None, "footer is invalid"),
+    ],
+)
+def test_a_footer_must_describe_all_buckets_within_its_limits(width, sections, fault):
+    packed = (
+        msgpack.packb(["m", 0, 1, 1, [["t", width, 0, sections]], 0, SUM]) if width else b"\xc1"
+    )
+    trailer = base_format._TRAILER.pack(
+        base_format._footer_checksum(packed), len(packed), b"TLBS.end"
+    )
+    with pytest.raises(CorruptFileError, match=fault):
+        base_format.decode_footer("file", packed, trailer, 1)
+
+
+@pytest.mark.parametrize("tail_bytes", [32, 33, 100, 1 << 16])
+def test_a_footer_is_read_whole_however_long_it_is(store, monkeypatch, tail_bytes):
+    monkeypatch.setattr(base_reader, "_TAIL_BYTES", tail_bytes)
+    write_base(store, block := make_block(1, ROWS, base=True))
+    reader = BaseReader(store, block.shard, block.cursor)
+    assert held_by({name: rows} for name, rows in reader.rows()) == held_by([ROWS])
+
+
+@pytest.mark.parametrize(
+    ("write", "fault"),
+    [
+        (lambda writer: writer.begin_table("t", 1, 0), "in name order"),
+        (lambda writer: writer.begin_table("s", 1, 0), "in name order"),
+        (lambda writer: writer.write_section(1_024, table_delta(RNG, (1, 0), [1])), "do not match"),
+        (lambda writer: writer.write_section(1_024, table_delta(RNG, (3, 0), [1])), "do not match"),
+        (lambda writer: writer.finish(make_block(1)), "belongs to another"),
+        (lambda writer: writer.finish(make_block(2, base=True)), "belongs to another"),
+    ],
+)
+def test_a_base_snapshot_is_not_written_from_parts_that_do_not_fit(store, write, fault):
+    with pytest.raises(ShapeError, match=fault), BaseWriter(store, 2, Cursor(1, 1)) as writer:  # noqa: PT012
+        writer.begin_table("t", 2, 0)
+        write(writer)
+    assert store.list() == store.list_unfinished() == []
+
+
+def test_a_large_block_is_read_twice_and_counted_once(store, monkeypatch):
+    monkeypatch.setattr(block_file, "PIECE_BYTES", 100)
+    reports, counted = [], []
+    size = write_block(store, block := make_block(1, ROWS), lambda: reports.append(1))
+    head, pieces = read_in_pieces(store, block.shard, block.cursor, counted.append)
+    assert (head.cursor, held_by({name: rows} for name, rows in pieces)) == (
+        block.cursor,
+        held_by([ROWS]),
+    )
+    assert 0.7 * size < sum(counted) <= 1.1 * size
+    assert len(reports) >= size / 100
+
+
+def test_small_files_under_another_name_are_problems(store):
+    fill(store)
+    offsets, missing = retired_name(1), retired_name(3)
+    write_retired(store, retired_name(2), {"p": 1})
+    for name, copy in (
+        (lease_name(1), lease_name(2)),
+        (snapshot_file("good"), snapshot_file("other")),
+        (snapshot_file("good"), snapshot_file("a")),
+        (retired_name(2), offsets),
+    ):
+        store.write(copy, [store.read(name)])
+    for epoch, file in ((6, offsets), (7, missing)):
+        made = replace(make_manifest(epoch, [chain(0, 3, ())]), positions={file: 1})
+        store.write(manifest_name(made.at), [encode_manifest(made)])
+    report = verify(store)
+    names = {lease_name(2), snapshot_file("other"), snapshot_file("a"), offsets, missing}
+    assert {problem.name for problem in report.problems} == names
+    assert report.newest_intact == Cursor(5, 1)
+    catalog = CheckpointCatalog(store)
+    assert [snapshot.name for snapshot in catalog.snapshots()] == ["good"]
+    assert (catalog.find("good"), catalog.find("4")) == (Cursor(2, 1), Cursor(4, 1))
+    for which in ("8", "0", "four", "٤"):
+        with pytest.raises(NoCheckpointError, match="it has epochs 1 to 7, and snapshots good "):
+            catalog.find(which)
+
+
+def test_verification_counts_the_bytes_of_checkpoints_and_leases(store):
+    fill(store)
+    in_folders = [info.size for info in store.list() if "/" in info.name]
+    assert verify(store).bytes == sum(in_folders)
+    alone = verify(store, only=Cursor(5, 1))
+    assert (alone.files, alone.bytes) == (
+        6,
+        CheckpointCatalog(store).checkpoints()[-1].bytes_to_read,
+    )
+
+
+def test_checkpoints_that_are_pruned_while_they_are_chosen_are_skipped(store, monkeypatch):
+    fill(store)
+    catalog = CheckpointCatalog(store)
+    survey, newest = catalog.survey, [manifest_name(Cursor(epoch, 1)) for epoch in (5, 4)]
+
+    def pruned_after():
+        found = survey()
+        store.delete(newest[:1])
+        store.write(newest[1], [b"damaged"])
+        return found
+
+    monkeypatch.setattr(catalog, "survey", pruned_after)
+    assert catalog.newest_intact(at_most=Cursor(5, 1)).at == Cursor(3, 1)
+
+
+def test_an_empty_store_has_nothing_to_resume_or_reset(store):
+    restorer = Restorer(store, CheckpointCatalog(store), pytest.fail, 1 << 20)
+    restorer.check(specs(1), ResumeSpec(reset=("linear", "factors.1")))
+    with pytest.raises(NoCheckpointError, match="no checkpoint yet"):
+        restorer.check(specs(1), ResumeSpec(epoch=0))
+    with pytest.raises(SpecError, match="cannot reset 'other'"):
+        restorer.check(specs(1), ResumeSpec(reset=("linear", "other")))
+
+
+def test_the_definition_and_traffic_shares_read_back_exactly(store):
+    write_definition(store, definition := Definition("{}", "folder-\udcff"))
+    write_serving_record(store, record := ServingRecord(1, "a", {"b": 1.0, "c": 0.000_001}))
+    assert (read_definition(store), read_serving_record(store)) == (definition, record)
+    for fields in ([1, "", [["b", 1_000_001]], []], [1, "", []], [1, "", [], [], None, None]):
+        store.write(SERVING, [seal_record(FileKind.SERVING, fields)])
+        with pytest.raises(CorruptFileError):
+            read_serving_record(store)
+
+
+def test_a_process_that_is_overtaken_as_it_takes_the_lease_names_the_winner(
+    store, clock, monkeypatch
+):
+    create = store.create
+
+    def overtaken(name, data):
+        if name == lease_name(1):
+            create(lease_name(2), encode_lease(LeaseRecord(2, elsewhere("winner"), 0, 0, 1)))
+        return create(name, data)
+
+    monkeypatch.setattr(store, "create", overtaken)
+    with pytest.raises(StoreInUseError, match=r"winner \(process \d+ on far\)"):
+        take(store, clock)
+
+
+def test_a_token_that_the_store_rejects_but_does_not_list_is_not_issued(store, clock, monkeypatch):
+    with take(store, clock) as lease:
+        monkeypatch.setattr(store, "create", lambda *_: False)
+        with pytest.raises(StoreUnavailableError, match="does not list it"):
+            lease.advance()
+        assert lease.fencing_token == 1
+
+
+@pytest.mark.parametrize("model", ["a", "z"])
+def test_files_of_different_models_never_form_one_checkpoint(store, monkeypatch, model):
+    base, update = make_block(1, ROWS, base=True, shard=0), make_block(2, ROWS, shard=0)
+    write_block(store, replace(update, model=model))
+    write_base(store, base)
+    with pytest.raises(ForeignBlockError):
+        read_block(store, 0, update.cursor, "m")
+    with pytest.raises(CorruptFileError, match=f"belongs to model {model}"):
+        ChainReader(store, chain(0, 1, [2])).header()
+    encode = base_format.encode_footer
+    monkeypatch.setattr(
+        base_format, "encode_footer", lambda footer: encode(replace(footer, model=model))
+    )
+    write_base(store, base)
+    with pytest.raises(CorruptFileError, match="header and footer disagree"):
+        BaseReader(store, 0, base.cursor).verify()
+
+
+@pytest.mark.parametrize("epoch", [4, 6])
+def test_a_file_under_an_earlier_or_a_later_name_is_rejected(store, epoch):
+    at, other, made = Cursor(5, 1), Cursor(epoch, 1), make_manifest(5)
+    write_base(store, make_block(5, ROWS, base=True))
+    write_block(store, make_block(5, ROWS))
+    store.write(manifest_name(other), [encode_manifest(made)])
+    for name_of in (base_name, block_name):
+        store.write(name_of(2, other), [store.read(name_of(2, at))])
+    for read in (BaseReader, read_block, lambda *_: CheckpointCatalog(store).read(other)):
+        with pytest.raises(CorruptFileError, match="does not match"):
+            read(store, 2, other)
+    write_base(store, make_block(epoch - 1, ROWS, base=True))
+    write_block(store, make_block(9, ROWS, after=Cursor(4, 1)))
+    with pytest.raises(CorruptFileError, match=f"is listed after epoch {epoch - 1} "):
+        ChainReader(store, chain(2, epoch - 1, [9])).header()
+
+
+def test_the_formats_of_names_and_small_files_never_change():
+    at = Cursor(42, 2)
+    assert [
+        block_name(3, at),
+        block_name(3, merged_at(at)),
+        base_name(3, at),
+        manifest_name(at),
+    ] == [
+        "blocks/shard-0003/e000000000042-g000002.block",
+        "blocks/shard-0003/e000000000042-g000002.merged",
+        "bases/shard-0003/e000000000042-g000002.base",
+        "commits/e000000000042-g000002.commit",
+    ]
+    kinds = "IDENTITY", "LEASE", "MANIFEST", "SNAPSHOT", "SERVING", "DEFINITION", "RETIRED"
+    for number, kind in enumerate(kinds, 1):
+        assert seal_record(FileKind[kind], [])[:-16] == b"TLRC\2\0%c\0\1\0\0\0\x90" % number
+    assert base_format.prelude()[:-16] == b"TLBS\1" + bytes(43)
+    assert [base_format.padded(size) for size in (0, 1, 64, 65)] == [0, 64, 64, 128]
+
+
+def test_each_small_file_is_written_with_the_number_of_its_kind(store):
+    fill(store)
+    write_definition(store, Definition("", ""))
+    write_serving_record(store, ServingRecord())
+    write_retired(store, retired_name(1), {})
+    files = [info.name for info in store.list() if not info.name.startswith(("b", "store.lock"))]
+    assert {name.partition("/")[0]: store.read(name)[6] for name in files} == {
+        "store.identity": 1,
+        "claims": 2,
+        "commits": 3,
+        "snapshots": 4,
+        "serving.models": 5,
+        "model.definition": 6,
+        "retired": 7,
+    }
+
+
+@pytest.mark.parametrize("declared", [0, 1])
+def test_a_record_must_declare_the_size_of_its_payload(declared):
+    content = bytearray(seal_record(FileKind.LEASE, [7])[:-16])
+    content[8] = declared
+    with pytest.raises(CorruptFileError, match=f"payload of 2 bytes, but declares {declared}"):
+        open_record(FileKind.LEASE, bytes(content) + xxhash.xxh3_128_digest(content), "file")
+
+
+def test_a_manifest_that_is_pruned_between_its_listing_and_its_reading_is_skipped(
+    store, monkeypatch
+):
+    fill(store)
+    read = store.read
+
+    def pruned_first(name):
+        if name in (manifest_name(Cursor(5, 1)), manifest_name(Cursor(4, 1))):
+            store.delete([name])
+        return read(name)
+
+    monkeypatch.setattr(store, "read", pruned_first)
+    assert CheckpointCatalog(store).newest_intact().at == Cursor(3, 1)
+
+
+@pytest.mark.parametrize("sections", [1, 2, 3])
+def test_the_next_section_is_requested_before_one_is_used(store, monkeypatch, sections):
+    tables = dict.fromkeys("abc"[:sections], ROWS["users"])
+    write_base(store, block := make_block(1, tables, base=True))
+    submit, requested = ThreadPoolExecutor.submit, []
+
+    def recorded(pool, read, table, *others):
+        requested.append(table)
+        return submit(pool, read, table, *others)
+
+    monkeypatch.setattr(ThreadPoolExecutor, "submit", recorded)
+    ahead = [len(requested) for _ in BaseReader(store, block.shard, block.cursor).sections()]
+    assert ahead == {1: [0], 2: [2, 2], 3: [2, 3, 3]}[sections]
+
+
+@pytest.mark.system
+@pytest.mark.parametrize(
+    ("folder", "files", "listings"), [("a/", 12, 0), ("a/", 13, 1), ("", 13, 0)]
+)
+def test_sizes_come_from_a_listing_only_if_that_is_cheaper(monkeypatch, folder, files, listings):
+    remote, calls = open_location(f"memory://sizes-{len(folder)}-{files}"), []
+    sizes = {f"{folder}{number:02d}": number for number in range(files)}
+    for name, size in sizes.items():
+        remote.write(name, [bytes(size)])
+    list_after = remote.list_after
+    monkeypatch.setattr(
+        remote, "list_after", lambda *where: calls.append(where) or list_after(*where)
+    )
+    assert (remote.sizes(sizes), len(calls)) == (sizes, listings)
