@@ -285,3 +285,33 @@ def test_a_hanging_worker_keeps_its_partitions_for_ten_seconds(started):
     world.cluster.worker_instances[1 - owner].kill()
     world.scheduler.sleep(2.0)
     assert logged(world, "active workers: 0 of 2 (the others are down)") == 1
+
+
+def test_a_commit_that_may_have_failed_is_repeated_although_nothing_changed(started):
+    world = started()
+    checkpoint_at(world, 10)
+    checkpoints, store = world.coordinator.checkpoints, world.cluster.store
+    store.is_full = True
+    with pytest.raises(StoreUnavailableError):
+        checkpoints.commit_chains()
+    store.is_full = False
+    assert [checkpoints.commit() is None for _ in range(2)] == [False, True]
+
+
+def test_an_election_that_fails_is_reported_once_and_repeated(started):
+    world = started(shards=1)
+    world.cluster.store.is_full = True
+    world.coordinator.leadership.ensure(0)
+    world.scheduler.sleep(3.0)
+    assert logged(world, "shard 0 has no leader yet") == 1
+    world.cluster.store.is_full = False
+    world.wait_for_leaders()
+    assert world.coordinator.leadership.errors == {}
+
+
+def test_a_standby_is_told_only_once_whom_to_follow(started):
+    world, calls = started(shards=1, standbys=1), []
+    world.scheduler.sleep(3.0)
+    world.cluster.network.observers.append(lambda name, *_: calls.append(name))
+    world.scheduler.sleep(5.0)
+    assert ("hello" in calls, "follow" in calls) == (True, False)

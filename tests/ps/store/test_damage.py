@@ -16,6 +16,7 @@ from tests.ps.store.test_verify import fill
 from trilith.base.errors import (
     CorruptFileError,
     ForeignBlockError,
+    IncompatibleModelError,
     NoCheckpointError,
     ShapeError,
     SpecError,
@@ -342,3 +343,10 @@ def test_sizes_come_from_a_listing_only_if_that_is_cheaper(monkeypatch, folder, 
         remote, "list_after", lambda *where: calls.append(where) or list_after(*where)
     )
     assert (remote.sizes(sizes), len(calls)) == (sizes, listings)
+
+
+def test_a_store_without_snapshots_is_checked_against_the_job(store):
+    made = make_manifest(1, [chain(0, None, ())])
+    store.write(manifest_name(made.at), [encode_manifest(made)])
+    with pytest.raises(IncompatibleModelError, match="the seed is 5 in the job, 7 in the store"):
+        Restorer(store, CheckpointCatalog(store), pytest.fail, 1).check(specs(1), ResumeSpec())

@@ -186,6 +186,11 @@ def test_the_rows_of_earlier_releases_are_padded_with_zeros_at_the_end():
 @pytest.mark.parametrize(
     ("layer", "faults"),
     [
+        (replace(LAYER, shape=(8,), parts=()), ["shape is [8] in the job, [4, 2] in the store"]),
+        (
+            replace(LAYER, shape=(4, 2, 1), parts=()),
+            ["shape is [4, 2, 1] in the job, [4, 2] in the store"],
+        ),
         (replace(LAYER, state_size=9), ["optimizer state is 9 in the job, 8 in the store"]),
         (replace(LAYER, shape=(3, 2), state_size=6, parts=((("user", 3),), None)), []),
         (

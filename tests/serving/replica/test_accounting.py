@@ -157,7 +157,7 @@ def test_the_clock_of_a_store_stays_within_the_range_of_stored_times():
 
 
 def test_an_update_is_written_whole_in_chunks_and_a_recreated_row_never_leaves(monkeypatch):
-    monkeypatch.setattr(shard_tables, "_CHUNK_WEIGHTS", 4)
+    monkeypatch.setattr(shard_tables, "_CHUNK_WEIGHTS", 5)
     store, calls = DictStore(), []
     store.remove = lambda ids: calls.append(("remove", ids.tolist()))
     store.upsert = lambda ids, *_: calls.append(("upsert", ids.tolist()))
