@@ -3,11 +3,14 @@
 
 PYTHON ?= python3
 MINUTES ?= 20
+SEED ?= 1
+MUTANTS ?= 60
 VENV := .venv
 BIN := $(VENV)/bin
 INSTALLED := $(VENV)/.installed
 INSTALLED_DEV := $(VENV)/.installed-dev
 PANDAS := $(VENV)/pandas
+MUTATION := $(VENV)/mutation
 INSTALLED_TORCH := $(VENV)/.installed-torch
 INSTALLED_BENCH := $(VENV)/.installed-bench
 # Experiments have a separate environment because they need pandas (see below).
@@ -20,13 +23,14 @@ TORCH = $(shell grep -o 'torch==[^"]*' pyproject.toml)
 # Tests start hundreds of processes. Without cached bytecode, each spends 1.5 s compiling modules.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help demo test test-system kernels faults check constraints format stubs reference docs bench experiments wheel recipes smoke clean
+.PHONY: help demo test test-system kernels faults mutation check constraints format stubs reference docs bench experiments wheel recipes smoke clean
 
 help:
 	@echo "make demo         Train and serve a model on synthetic traffic for about a minute"
 	@echo "make test         Run the unit tests, the control plane simulation and a few end-to-end tests"
 	@echo "make test-system  Run all other tests: Ray, browser, Kafka, S3, kills, other languages"
 	@echo "make faults       Run new simulation seeds and the long fault tests for MINUTES=$(MINUTES), and report coverage"
+	@echo "make mutation     Plant MUTANTS=$(MUTANTS) one-line bugs, drawn with SEED=$(SEED), and list those that no test catches"
 	@echo "make check        Check lint, formatting, types, import order and generated files"
 	@echo "make bench        Run all benchmarks, up to five minutes each (to select some: python -m benchmarks --help)"
 	@echo "make experiments  Test claims from research papers, and write the tables in docs/reference/evidence.md"
@@ -54,6 +58,12 @@ $(INSTALLED_DEV): $(INSTALLED)
 $(PANDAS): $(INSTALLED_DEV)
 	$(BIN)/python -m pip install --quiet --no-deps --upgrade --constraint constraints.txt --target $@ \
 		pandas scipy scikit-learn river lightgbm joblib narwhals threadpoolctl
+	touch $@
+
+# Only make mutation needs these. Cosmic Ray's other dependencies serve its own runner, which is not used.
+$(MUTATION): $(INSTALLED_DEV)
+	$(BIN)/python -m pip install --quiet --no-deps --upgrade --constraint constraints.txt --target $@ \
+		cosmic-ray==8.9.0 coverage==7.18.1 stevedore==5.10.0 parso
 	touch $@
 
 # Install PyTorch's CPU build first: from pip's find-links if available, and otherwise from PyTorch's index.
@@ -90,6 +100,9 @@ kernels: $(INSTALLED_DEV)
 
 faults: $(INSTALLED_DEV) $(INSTALLED_TORCH)
 	$(BIN)/python -m tests.faults --minutes $(MINUTES)
+
+mutation: $(MUTATION) kernels
+	PYTHONPATH=$(CURDIR)/$(MUTATION) $(BIN)/python -m tests.mutation --seed $(SEED) --mutants $(MUTANTS)
 
 # mypy reads PyTorch's types.
 check: $(INSTALLED_DEV) $(INSTALLED_TORCH)
