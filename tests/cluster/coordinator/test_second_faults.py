@@ -42,6 +42,7 @@ def with_bases(world, *offsets):
         checkpoint_at(world, offset)
         store.maintenance.compact_now()
         names += [base_name(chain.shard, chain.base) for chain in store.chains]
+    world.scheduler.sleep(2.0)  # a late copy of a compaction would repair a damaged file
     return names, checkpoint_at(world, offsets[-1] + 10)
 
 
