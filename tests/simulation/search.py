@@ -6,8 +6,10 @@ import json
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from tests.simulation.invariants import BARRIER, FENCED, FINISHED, ONCE, ONE_LEADER, RESTORES
 from tests.simulation.planted import BUGS, planted
 from tests.simulation.run import run
+from tests.simulation.served import HELD, ONE_VERSION
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
@@ -19,12 +21,28 @@ SEARCHED = range(2_000)
 _RECORDED = Path(__file__).with_name("planted_seeds.json")
 # Earlier seeds are kept, because a seed that misses its bug after one change often finds it after the next.
 _KEPT = 8
+# The invariant that each planted bug violates.
+INVARIANTS = {
+    "finished": FINISHED,
+    "election": ONE_LEADER,
+    "commit": RESTORES,
+    "fencing": FENCED,
+    "barrier": BARRIER,
+    "resharding": None,  # it breaks several
+    "retired-offsets": ONCE,
+    "pruned-target": None,
+    "mixed-versions": ONE_VERSION,
+    "resharded-history": None,
+    "resharded-hold": HELD,
+}
 
 
 def search(bug: str, seeds: Iterable[int]) -> Outcome | None:
-    """Plant a bug, and return the first run that violates an invariant."""
+    """Plant a bug, and return the first run that violates the bug's invariant."""
     with planted(bug):
-        return next((one for one in map(run, seeds) if one.violation), None)
+        failed = (outcome for outcome in map(run, seeds) if outcome.violation)
+        wanted = INVARIANTS[bug]
+        return next((each for each in failed if wanted in (None, each.violation.invariant)), None)
 
 
 def recorded_first(bug: str) -> list[int]:
