@@ -9,7 +9,7 @@ from itertools import islice
 from typing import TYPE_CHECKING
 
 from tests.mutation.forks import Tests, collected, forked, warm_up
-from tests.mutation.mutants import Mutant, draw, imported_functions
+from tests.mutation.mutants import Mutant, imported_functions, random_mutants
 from tests.mutation.source import PACKAGES, ROOT
 from tests.mutation.trace import Trace, record
 from tests.mutation.verdicts import Verdict, confirmed, judge, judge_at_import
@@ -78,7 +78,7 @@ def main() -> None:
     )
     options = parser.parse_args()
     os.environ["OPENBLAS_NUM_THREADS"] = "1"
-    mutants = list(islice(draw(options.seed), options.mutants))
+    mutants = list(islice(random_mutants(options.seed), options.mutants))
     verdicts = judge_all(mutants, options.limit)
     if len(verdicts) < len(mutants):
         raise SystemExit("the run is incomplete; see the error above")

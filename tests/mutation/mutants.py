@@ -96,7 +96,7 @@ class Mutant:
         SourceFileLoader.get_code = get_mutated_code
 
 
-def draw(seed: int) -> Iterator[Mutant]:
+def random_mutants(seed: int) -> Iterator[Mutant]:
     """Yield one mutant for each place that can be mutated, in random order.
 
     Every place is equally likely, however many replacements it has. Edits that do not compile are left out.

@@ -183,7 +183,7 @@ def _machines(plan: Plan, shards: int) -> list[tuple[int, list[str]]]:
     """Return the memory that each machine offers to Ray, and the roles of the job's processes on it."""
     placed = Spreader(plan.name, plan.serve.parts).placed()
     # Surplus shards stop soon after a resharding.
-    placed = [one for one in placed if one.role != "shard" or int(one.number) < shards]
+    placed = [group for group in placed if group.role != "shard" or int(group.number) < shards]
     return [
         (
             int(sum(one["Resources"].get(name, 0) for name in ("memory", "object_store_memory"))),

@@ -17,7 +17,8 @@ PROCESS = ShardServerLimits(rows_bytes=1_000_000)
 def test_a_running_server_takes_a_new_share_up_to_the_limit_of_its_process(tmp_path) -> None:
     server = World(tmp_path).server("a", PROCESS)
     found = [server.restore(1, SPEC, 1, None, share) for share in (400, 800, 10**9, None)]
-    assert [one.status.memory_limit_bytes for one in found] == [400, 800, 1_000_000, 1_000_000]
+    limits = [server.status.memory_limit_bytes for server in found]
+    assert limits == [400, 800, 1_000_000, 1_000_000]
 
 
 @pytest.mark.parametrize("evicts", [False, True])
