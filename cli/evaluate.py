@@ -11,10 +11,7 @@ import typer
 from trilith.cli.exit_codes import exit_codes
 
 if TYPE_CHECKING:
-    from trilith.tools.evaluation.choice_log import Coverage
     from trilith.tools.evaluation.estimates import Estimates
-
-_FEW = 100
 
 
 def evaluate(
@@ -98,22 +95,15 @@ def evaluate(
             ),
         )
         found = estimate(choices, confidence)
-    _warn_of_reports(coverage)
+    warnings = [*coverage.warnings, *found.warnings]
     if as_json:
-        typer.echo(json.dumps({**asdict(found), **coverage._asdict()}, indent=2))
-        return
-    _show(found, coverage.left_out, reward, confidence)
-
-
-def _warn_of_reports(coverage: Coverage) -> None:
-    if coverage.reported_requests:
         typer.echo(
-            f"clients changed the slate in {coverage.changed_requests:,} of {coverage.reported_requests:,} "
-            "requests with a report of shown items. The estimates omit changed slates and requests that "
-            "showed nothing, and are biased if these depend on the chosen items. To avoid this, filter "
-            "the candidates before the request.",
-            err=True,
+            json.dumps(asdict(found) | coverage._asdict() | {"warnings": warnings}, indent=2)
         )
+    else:
+        _show(found, coverage.left_out, reward, confidence)
+    for warning in warnings:
+        typer.echo(warning, err=True)
 
 
 def _model(given: str | None, target: str, known: frozenset[str]) -> tuple[str | None, str | None]:
@@ -165,8 +155,4 @@ def _show(found: Estimates, left_out: int, reward: str, confidence: float) -> No
     screen.print(table)
     screen.print(f"{found.requests:,} requests, effective sample size {found.effective:,.0f}")
     if left_out:
-        screen.print(f"left out: {left_out:,} rows that lack a required value")
-    if found.effective < _FEW:
-        typer.echo(
-            "the policies differ too much for this log: do not trust these estimates", err=True
-        )
+        screen.print(f"left out: {left_out:,} rows with a missing or invalid value")

@@ -48,6 +48,7 @@ def test_intervals_hold_the_true_value() -> None:
                 np.full(n, other @ model),
             )
         )
+        assert not found.warnings
         for kind in KINDS:
             held[kind] += getattr(found, kind).low <= truth <= getattr(found, kind).high
     assert min(held.values()) > 0.91 * logs
@@ -126,7 +127,7 @@ def test_a_log_says_what_exploring_has_cost(tmp_path: Path) -> None:
     logged, greedy = write_log(tmp_path / "log.csv", 3_000)
     found = run(tmp_path / "log.csv", "--confidence", 0.999)
     assert found["requests"] == 3_000
-    assert found["left_out"] == 1
+    assert (found["left_out"], found["warnings"]) == (1, [])
     assert found["logged"][0] == pytest.approx(logged)
     for kind in KINDS:
         value, low, high = found[kind]
@@ -134,6 +135,54 @@ def test_a_log_says_what_exploring_has_cost(tmp_path: Path) -> None:
         assert high - low < 0.3, value
     uniform = run(tmp_path / "log.csv", "--target", 0.2)
     assert uniform["doubly_robust"] is None
+    # A uniform choice of the second item has the probability 0.25, so only the first position is valid.
+    assert "weights average 0.8" in uniform["warnings"][0]
+
+
+def evaluated(file, shares=(0.6, 0.3, 0.1), size=6_000, **changes):
+    """Evaluate the policy that picks each visitor's segment as its action, which earns 0.5."""
+    random = np.random.default_rng(0)
+    segment, action = random.integers(0, 3, size), random.choice(3, size, p=shares)
+    log = {
+        "segment": segment,
+        "click": 1 * (random.random(size) < np.where(segment == action, 0.5, 0.1)),
+        "propensity": np.array(shares)[action],
+        "new": 1.0 * (segment == action),
+    }
+    write_csv(pa.table(log | {name: change(log) for name, change in changes.items()}), file)
+    return CliRunner().invoke(app, ["evaluate", str(file), "--target", "new", "--json"])
+
+
+@pytest.mark.parametrize(
+    ("keys", "warning"),
+    [
+        ({"propensity": lambda _: np.ones(6_000)}, "average 0.33 instead of 1"),
+        ({"propensity": lambda log: log["propensity"] / 2}, "average 1.94"),
+        ({"shares": (0.6, 0.4, 0)}, "explored all choices"),
+        ({"size": 90}, "differ too much"),
+        ({"new": lambda log: np.append(log["new"][1:], 2)}, "new is outside [0, 1] in 1 of 6,000"),
+    ],
+)
+def test_a_log_that_cannot_support_its_estimate_gets_a_warning(tmp_path, keys, warning):
+    result = evaluated(tmp_path / "log.csv", **keys)
+    assert warning in json.loads(result.stdout)["warnings"][0]
+    assert warning in result.stderr
+
+
+@pytest.mark.parametrize("shares", [(0.6, 0.3, 0.1), (0.96, 0.02, 0.02), (1 / 3,) * 3])
+def test_a_valid_log_with_rounded_propensities_gets_no_warning(tmp_path, shares):
+    result = evaluated(
+        tmp_path / "a.csv", shares, propensity=lambda log: log["propensity"].round(2)
+    )
+    _, low, high = json.loads(result.stdout)["snips"]
+    assert (low < 0.5 < high, result.stderr) == (True, "")
+
+
+@pytest.mark.parametrize("name", ["new", "propensity"])
+def test_a_column_without_probabilities_is_rejected(tmp_path, name):
+    result = evaluated(tmp_path / "log.csv", **{name: lambda log: log["segment"]})
+    assert result.exit_code != 0
+    assert f"column {name} is outside [0, 1]" in " ".join(result.output.split())
 
 
 @pytest.mark.parametrize(

@@ -28,6 +28,8 @@ if TYPE_CHECKING:
     from trilith.base.arrays import F64, I64, U64, Bool
 
 _ROWS = 65_536
+# A column with a larger share of values outside [0, 1] holds no probabilities.
+_MOST_INVALID = 0.05
 
 
 @dataclass(frozen=True, slots=True)
@@ -78,11 +80,13 @@ class Coverage(NamedTuple):
     left_out: The number of rows that were dropped as unusable.
     reported_requests: The number of requests whose client reported the shown items.
     changed_requests: Those of them that were dropped because the client changed the server's slate.
+    warnings: The reasons why the dropped rows may bias the estimates.
     """
 
     left_out: int
     reported_requests: int
     changed_requests: int
+    warnings: tuple[str, ...] = ()
 
 
 def column_names(path: str) -> frozenset[str]:
@@ -94,7 +98,8 @@ def read_choices(path: str, columns: ChoiceColumns) -> tuple[LoggedChoices, Cove
     """Read logged recommendations, with the final rewards from the joiner's follow-up examples.
 
     A request is dropped if it has a missing value or position, or an invalid probability. Raises
-    SourceSpecError if a column is missing or too few requests remain, SourceError, or CorruptSegmentError.
+    SourceSpecError if a column is missing or holds no probabilities, or if too few requests remain. Also raises
+    SourceError or CorruptSegmentError.
     """
     wanted = dict.fromkeys((*columns.numbers, CORRECTS, PLANNED))
     keys: list[U64] = []
@@ -182,6 +187,13 @@ def _choices(
             "fewer than two requests have all that an estimate needs: a numeric reward, a propensity "
             f"in (0, 1] and a target probability; {why if changed else _lacking(columns, values)}"
         )
+    warnings = [*_invalid_probabilities(columns, values)]
+    if reported:
+        warnings.append(
+            f"clients changed the slate in {changed:,} of {reported:,} requests with a report of shown "
+            "items. The estimates omit changed slates and requests that showed nothing, and are biased if "
+            "these depend on the chosen items. To avoid this, filter the candidates before the request."
+        )
 
     def column(name: str | None) -> F64 | None:
         return None if name is None else values[name][kept]
@@ -197,7 +209,23 @@ def _choices(
         predicted=column(columns.predicted),
         expected=column(columns.expected),
     )
-    return log, Coverage(int((~kept).sum()), reported, changed)
+    return log, Coverage(int((~kept).sum()), reported, changed, tuple(warnings))
+
+
+def _invalid_probabilities(columns: ChoiceColumns, values: Mapping[str, F64]) -> Iterator[str]:
+    """Yield a warning for each column with values outside [0, 1]. Raises SourceSpecError if it has many."""
+    for option, name in columns.by_option():
+        if option in ("--propensity", "--target"):
+            given = values[name][~np.isnan(values[name])]
+            count = np.count_nonzero((given < 0) | (given > 1))
+            problem = f"column {name} is outside [0, 1] in {count:,} of {len(given):,} rows"
+            if count > _MOST_INVALID * len(given):
+                raise SourceSpecError(
+                    f"{problem}; {option} needs the probability that its policy picks the logged item. "
+                    "A deterministic policy has 1 if it picks that item, and otherwise 0"
+                )
+            if count:
+                yield f"{problem}; their requests are left out, which may bias the estimates"
 
 
 def _lacking(columns: ChoiceColumns, values: Mapping[str, F64]) -> str:

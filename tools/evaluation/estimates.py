@@ -16,6 +16,10 @@ import numpy as np
 if TYPE_CHECKING:
     from trilith.base.arrays import F64, I64
 
+_LEAST_EFFECTIVE = 100
+# The mean weight may miss 1 by this much, as with rounded propensities, or by this many standard errors.
+_WEIGHT_TOLERANCE, _WEIGHT_ERRORS = 0.03, 4
+
 
 class Estimate(NamedTuple):
     """An estimated reward per request, with its confidence interval."""
@@ -52,6 +56,7 @@ class Estimates:
     snips: Self-normalized IPS (Swaminathan and Joachims 2015). Slightly biased, but usually less noisy.
     doubly_robust: Unbiased even if the reward model is wrong (Dudík et al. 2011). None without a model.
     effective: The effective sample size, in requests (Kish 1965).
+    warnings: The reasons why the log cannot support these estimates.
     """
 
     requests: int
@@ -60,6 +65,7 @@ class Estimates:
     ips: Estimate
     snips: Estimate
     doubly_robust: Estimate | None
+    warnings: tuple[str, ...] = ()
 
 
 def estimate(log: LoggedChoices, confidence: float = 0.95) -> Estimates:
@@ -89,13 +95,30 @@ def estimate(log: LoggedChoices, confidence: float = 0.95) -> Estimates:
     if log.predicted is not None and log.expected is not None:
         beyond = weights * (log.rewards - log.predicted)
         robust = mean(by_request(above * log.expected + beyond))
+    effective = float(last.sum() ** 2 / max((last**2).sum(), 1e-300))
+    warning = _miscalibrated(weights[starts]) or _miscalibrated(last)
+    if effective < _LEAST_EFFECTIVE:
+        warning = "the policies differ too much for this log: do not trust these estimates"
     return Estimates(
         requests=count,
-        effective=float(last.sum() ** 2 / max((last**2).sum(), 1e-300)),
+        effective=effective,
         logged=mean(by_request(log.rewards)),
         ips=mean(by_request(weights * log.rewards)),
         snips=mean(by_request(moved)),
         doubly_robust=robust,
+        warnings=(warning,) if warning else (),
+    )
+
+
+def _miscalibrated(weights: F64) -> str | None:
+    """Return a warning if one position's importance weights do not average 1, as they do in a valid log."""
+    mean, error = weights.mean(), weights.std(ddof=1) / np.sqrt(len(weights))
+    if abs(mean - 1) <= max(_WEIGHT_TOLERANCE, _WEIGHT_ERRORS * error):
+        return None
+    unlogged = ", and that the logging policy explored all choices of the target policy"
+    return (
+        f"the importance weights average {mean:.2f} instead of 1: do not trust these estimates. Check that "
+        f"the propensity and the target are probabilities of the logged item{unlogged if mean < 1 else ''}"
     )
 
 
