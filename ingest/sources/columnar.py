@@ -123,8 +123,7 @@ class ColumnarReader:
         return self.opener(file, cast("IOBase", raw)) if raw.size_bytes() else None
 
     def _paths(self, file: DataFile, schema: pa.Schema) -> Sequence[ColumnPath | None] | None:
-        fields: Any = schema
-        paths = None if self._select is None else [locate(fields, name) for name in self._select]
+        paths = None if self._select is None else [locate(schema, name) for name in self._select]
         counts = Counter(schema.names)
         read = counts if paths is None else {path[0] for path in paths if path is not None}
         if twice := sorted(name for name in read if counts[name] > 1):

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 import numpy as np
 import xxhash
@@ -27,9 +27,8 @@ class MemorySource:
     """
 
     def __init__(self, table: pa.Table, columns: Iterable[str]) -> None:
-        fields: Any = table.schema
-        self.table = table
-        self._paths = {name: path for name in columns if (path := locate(fields, name))}
+        self.table, schema = table, table.schema
+        self._paths = {name: path for name in columns if (path := locate(schema, name))}
         self._name: str | None = None
 
     @property

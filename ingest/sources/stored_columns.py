@@ -63,18 +63,16 @@ def is_list_in(schema: pa.Schema, path: ColumnPath) -> bool:
     return False
 
 
-def locate(fields: Iterable[pa.Field[Any]], name: str) -> ColumnPath | None:
+def locate(fields: pa.Schema | pa.StructType, name: str) -> ColumnPath | None:
     """Return the path of a dotted column name such as "user.id", or None if there is no such column.
 
     The name may be a field, a member of a struct or list of structs, a map key, or a key in a JSON string.
     """
-    kinds = {field.name: field.type for field in fields}
-    if name in kinds:
+    if fields.get_all_field_indices(name):
         return (name,)
     for i, sign in enumerate(name):
-        kind = kinds.get(name[:i]) if sign == "." else None
-        if kind is not None:
-            inner = _located_in(kind, name[i + 1 :])
+        if sign == "." and (found := fields.get_all_field_indices(name[:i])):
+            inner = _located_in(fields.field(max(found)).type, name[i + 1 :])
             if inner is not None:
                 return (name[:i], *inner)
     return None
@@ -85,7 +83,7 @@ def _located_in(kind: Any, name: str) -> ColumnPath | None:
     while _is_list(kind):
         kind = kind.value_type
     if pt.is_struct(kind):
-        inner = locate([kind.field(k) for k in range(kind.num_fields)], name)
+        inner = locate(kind, name)
         if inner is not None:
             return inner
     entries = entry_fields(whole)
@@ -140,14 +138,15 @@ class Selection:
         stored = schema.names
         carriers = (one for one in stored if not self._members.isdisjoint((one, *members_of(one))))
         names = list(dict.fromkeys([*self._names, *carriers]))
+        packs = [name for name in stored if members_of(name)]
         packed = {
             at: found
             for at, name in enumerate(names)
-            if (found := [one for one in stored if name in members_of(one)])
+            if (found := [pack for pack in packs if name in members_of(pack)])
         }
         fields: Any = schema
         fields = list(fields)
-        paths = [locate(fields, name) for name in names]
+        paths = [locate(schema, name) for name in names]
         places = {name: at for at, name in enumerate(stored)}
         own = [places[path[0]] for path in paths if path]
         is_plain = all(len(path or ()) <= 1 for path in paths) and all(

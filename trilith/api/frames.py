@@ -76,7 +76,9 @@ class Frame:
     def table(self, names: Iterable[str]) -> pa.Table:
         """Return the columns that have these names or contain them as members ("user.id")."""
         wanted = {name[:at] for name in names for at, sign in enumerate(f"{name}.") if sign == "."}
-        columns = {name: self._arrow(name) for name in self._columns if name in wanted}
+        found = self._columns.keys() & wanted
+        ordered = self._columns if len(found) > 1 else found  # looking up one column needs no scan
+        columns = {name: self._arrow(name) for name in ordered if name in found}
         return pa.table(columns or {"nothing": pa.nulls(self.rows)})
 
     def _arrow(self, name: str) -> Any:

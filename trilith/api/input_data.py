@@ -153,7 +153,7 @@ class TableData:
         available = [name for name in wanted if self._has(name)]
         reader = ExampleReader(examples, available, now_us, trained_until_us, has=self._has)
         if self.frame.names or self.frame.rows:  # an empty list of records has no columns
-            self._check([name for name in reader.columns if name not in _optional(examples)])
+            self._check(_required(reader, examples))
         table = self.frame.table(reader.columns)
         for name in (name for name in reader.columns if not self._has(name)):
             table = table.append_column(name, pa.nulls(table.num_rows))
@@ -231,8 +231,7 @@ class TableData:
         return self._whole(name, table).column(0) if self._has(name) else None
 
     def _has(self, name: str) -> bool:
-        fields: Any = self.frame.table([name]).schema
-        return locate(fields, name) is not None
+        return locate(self.frame.table([name]).schema, name) is not None
 
     def _check(self, names: Iterable[str]) -> None:
         for name in (name for name in names if not self._has(name)):
@@ -266,7 +265,7 @@ class FileData:
         keys = with_kinds(
             self._keys,
             names,
-            lambda name: first.column(name) if name in names else None,
+            lambda name: first.column(name) if first.schema.get_all_field_indices(name) else None,
             are_texts=self._section["format"] not in ("parquet", "arrow", "jsonl"),
         )
         # Some formats imply the time.
@@ -291,7 +290,7 @@ class FileData:
         """Return the records of one file for prediction, in their own order."""
         file = FileOfJob(self._job(self._keys), self._section["path"])
         reader = ExampleReader(examples, file.columns(), now_us, trained_until_us, has=file.has)
-        file.check([name for name in reader.columns if name not in _optional(examples)])
+        file.check(_required(reader, examples))
         return reader, file.reader(reader.columns).read(file.file, 0)
 
     def _job(self, keys: Keys) -> LoadedJob:
@@ -321,6 +320,11 @@ def _optional(examples: ExampleSpec) -> set[str]:
     """Return the columns of attributes, which the model looks up if a record lacks them."""
     each = examples.features.features
     return {name for one in each if getattr(one, "attribute_of", None) for name in one.columns}
+
+
+def _required(reader: ExampleReader, examples: ExampleSpec) -> list[str]:
+    optional = _optional(examples)
+    return [name for name in reader.columns if name not in optional]
 
 
 def _name_in_any_order(table: pa.Table) -> str | None:

@@ -104,8 +104,8 @@ class LakeTable:
 
     def lacking(self, names: Sequence[str]) -> list[str]:
         """Return the names in `names` that are neither columns of the table nor possible nested fields."""
-        fields: Any = self.schema
-        return [name for name in names if locate(fields, name) is None]
+        schema = self.schema
+        return [name for name in names if locate(schema, name) is None]
 
 
 @dataclass(frozen=True, slots=True)

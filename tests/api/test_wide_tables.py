@@ -1,0 +1,42 @@
+"""The work of a call grows linearly with the number of columns."""
+
+import sys
+
+import numpy as np
+import pyarrow as pa
+import pytest
+
+from trilith import Model
+
+pytestmark = pytest.mark.system
+
+
+def lines_run(function, *arguments):
+    """Count the lines of Python that a call executes in this thread, including each turn of a loop."""
+    count, earlier = 0, sys.gettrace()
+
+    def trace(*_):
+        nonlocal count
+        count += 1
+        return trace
+
+    sys.settrace(trace)
+    try:
+        function(*arguments)
+    finally:
+        sys.settrace(earlier)
+    return count
+
+
+def work(width):
+    columns = {f"c{n}": np.arange(8) for n in range(width)}
+    model = Model(label="y", features=dict.fromkeys(columns, "categorical"))
+    table = pa.table(columns | {"y": np.arange(8) % 2})
+    calls = (model.fit, table), (model.predict, columns), (model.predict, table)
+    return np.array([lines_run(*call) for call in calls])
+
+
+def test_each_further_column_adds_the_same_work():
+    work(2)  # the first calls import modules and load kernels
+    narrow, middle, wide = map(work, (60, 110, 160))  # narrower tables get fewer pairs
+    assert (wide - middle < 1.05 * (middle - narrow)).all()
