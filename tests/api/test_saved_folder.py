@@ -57,6 +57,30 @@ def test_a_foreign_file_with_a_name_that_save_needs_is_not_replaced(name, with_c
     assert contents(tmp_path / "out") == {file: b"mine"}
 
 
+@pytest.mark.parametrize("name", ["data/test.parquet", "data/raw/log.csv", "data"])
+def test_a_saved_job_leaves_the_data_of_a_project_alone(name, model, tmp_path):
+    (file := tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
+    pq.write_table(clicks(300, seed=2), file)
+    examples = model.metrics["examples"]
+    with pytest.warns(trilith.DataWarning, match="new-data"):
+        model.save(tmp_path)
+    pq.write_table(clicks(100, seed=1), tmp_path / "new-data/more.parquet")
+    (tmp_path / "new-data/empty.parquet").unlink()
+    model.save(tmp_path)
+    assert trilith.Job(tmp_path / "job.yaml").train().examples == examples + 100
+    assert [*tmp_path.rglob("empty.parquet")] == [tmp_path / "new-data/empty.parquet"]
+
+
+def test_a_loaded_model_takes_the_source_folder_of_its_new_place(model, tmp_path):
+    model.save(tmp_path / "first")
+    (tmp_path / "second/data/raw").mkdir(parents=True)
+    with pytest.warns(trilith.DataWarning, match="new-data"):
+        trilith.load(tmp_path / "first").save(tmp_path / "second")
+    trilith.load(tmp_path / "second").save(tmp_path / "third")
+    for name, path in ("second", "new-data"), ("third", "data"):
+        assert f"path: {path}}}" in (tmp_path / name / "job.yaml").read_text()
+
+
 def test_only_ids_that_save_wrote_are_read_or_deleted(model, tmp_path):
     model.save(tmp_path)
     pq.write_table(pa.table({"id": ["a"]}), tmp_path / "ids/user.parquet")

@@ -3,6 +3,7 @@
 job.yaml     a job that resumes the model
 store/       its checkpoint store
 data/        its source: a folder for more Parquet files, with an empty one that has the columns
+             (new-data/ if the folder already had a data/ with other files)
 ids/         the original values of each feature's IDs
 saved.json   the name and hash of each file that save() wrote outside the store
 """
@@ -23,7 +24,7 @@ import xxhash
 
 from trilith.api.errors import warn
 from trilith.api.inline.saving import to_store
-from trilith.api.saved_job import HEADER, MARK, job_text
+from trilith.api.saved_job import EMPTY, HEADER, MARK, job_text, source_folder
 from trilith.base.errors import SpecError, StoreError
 from trilith.base.interrupts import deferred_interrupts
 from trilith.job.plan import source_columns
@@ -39,7 +40,7 @@ if TYPE_CHECKING:
     from trilith.job.schema.job_file import LoadedJob
 
 JOB, STORE, IDS = "job.yaml", "store", "ids"
-_RECORD, _EMPTY = "saved.json", f"{DATA_FOLDER}/empty.parquet"
+_RECORD = "saved.json"
 
 
 def save(
@@ -54,11 +55,13 @@ def save(
     for name in (JOB, STORE, _RECORD) if MARK not in earlier else ():
         if (folder / name).exists():
             raise _foreign(folder / name)
-    text = job_text(_keys(engine, job), services if earlier in ("", HEADER) else earlier)
+    previous = "" if earlier == HEADER else earlier
+    source = source_folder(folder, previous)
+    text = job_text(_keys(engine, job, source), previous, services)
     folder.mkdir(parents=True, exist_ok=True)
     with deferred_interrupts(), TemporaryDirectory(prefix=".saving-", dir=folder) as temporary:
         stage, own = Path(temporary), _own_files(folder)
-        _write_files(engine, job, stage, folder)
+        _write_files(engine, job, stage, folder, source)
         new = _hashes(stage, (str(one.relative_to(stage)) for one in stage.rglob("*")))
         for name, found in _hashes(folder, new.keys() - own.keys()).items():
             if found != new.pop(name):
@@ -75,7 +78,7 @@ def save(
         _record(folder, stage, [*own.items(), *new.items()])
         definition = Definition(json.dumps(definition_of(job)), str(folder.absolute()))
         with to_store(engine, str(folder / STORE), definition, warn, overwrite=overwrite) as kept:
-            is_edited = earlier not in ("", HEADER) and JOB not in own
+            is_edited = previous and JOB not in own
             if text != earlier and (kept or is_edited):
                 file = Path(shutil.copy(file, folder / f"job-{_hashes(folder, [JOB])[JOB]}.yaml"))
             for name in new:
@@ -88,6 +91,11 @@ def save(
                 del own[name]
             (folder / IDS).mkdir(exist_ok=True)
             _record(folder, stage, (own | new).items())
+    if source != DATA_FOLDER and not previous:
+        warn(
+            f"{folder / DATA_FOLDER} has other files, so the saved job trains on those that you add to "
+            f"{folder / source}"
+        )
     if kept:
         warn(
             f"{folder} had newer training that this model lacks, which is kept as a snapshot; open it with "
@@ -116,7 +124,7 @@ def _own_files(folder: Path) -> dict[str, str]:
             files = _hashes(folder, (_ids_file(one["name"]) for one in keys["features"]))
             names = [one for one in files if pq.read_schema(folder / one).names == ["id"]]
             names += [str(one) for name in code_of(keys) for one in _module_files(name, folder)]
-            return _hashes(folder, [*names, _EMPTY])
+            return _hashes(folder, [*names, f"{DATA_FOLDER}/{EMPTY}"])
     return {}
 
 
@@ -134,8 +142,9 @@ def _foreign(path: Path) -> SpecError:
     return SpecError(f"save() did not write {path}, and would replace it; choose another folder")
 
 
-def _keys(engine: InlineEngine, job: LoadedJob) -> Keys:
+def _keys(engine: InlineEngine, job: LoadedJob, source: str) -> Keys:
     keys, root = definition_of(job), job.document.root
+    keys["source"]["path"] = source
     keys |= {name: root[name] for name in ("serve", "guard", "cluster") if name in root}
     keys["features"] = [_with_absolute_encoder(one, job.code_folder) for one in keys["features"]]
     keys["train"] = {**keys.get("train", {}), "shards": len(engine.shards)}
@@ -144,7 +153,9 @@ def _keys(engine: InlineEngine, job: LoadedJob) -> Keys:
     return {**keys, "store": {"url": STORE}}
 
 
-def _write_files(engine: InlineEngine, job: LoadedJob, stage: Path, folder: Path) -> None:
+def _write_files(
+    engine: InlineEngine, job: LoadedJob, stage: Path, folder: Path, source: str
+) -> None:
     """Write the empty source, the IDs and the model's Python modules to `stage`, on their way to `folder`."""
 
     def staged(name: str | Path) -> Path:
@@ -154,7 +165,7 @@ def _write_files(engine: InlineEngine, job: LoadedJob, stage: Path, folder: Path
     draw = job.settings.negatives and job.settings.negatives.draw
     columns = source_columns(engine.plan.examples, engine.plan.train)
     empty = dict.fromkeys([*columns, *(draw.columns if draw else ())], pa.array([], pa.string()))
-    pq.write_table(pa.table(empty), staged(_EMPTY))
+    pq.write_table(pa.table(empty), staged(f"{source}/{EMPTY}"))
     engine.ids.settle()
     for name, values in engine.ids.values.items():
         pq.write_table(pa.table({"id": values}), staged(_ids_file(name)))

@@ -24,6 +24,7 @@ HEADER = f"""\
 #   trilith serve job.yaml    serves the model
 #   trilith train job.yaml    trains it further on Parquet files that you add to data/
 """
+EMPTY, _PREFIX = "empty.parquet", "new-"
 # The sections that follow a loaded model to another folder. Two jobs cannot share a feedback loop.
 _SERVICES = ("serve", "guard", "cluster", "admin", "status_page", "tracing", "store", "train")
 _PATH_KEYS = ("file", "cert", "key", "client_ca")
@@ -44,20 +45,34 @@ class _Dumper(yaml.SafeDumper):
         return self.represent_scalar("tag:yaml.org,2002:str", without_variables(data), style)
 
 
-def job_text(keys: Keys, earlier: str) -> str:
-    """Return a job file with these keys and the other keys of an earlier file. Raises SpecError."""
-    old = _sections(earlier)
+def job_text(keys: Keys, earlier: str, services: str) -> str:
+    """Return a job file with these keys, and the other keys of an earlier file or else `services`. Raises SpecError."""
+    old = _sections(earlier or services)
     others, merged = without_definition(old), dict(keys)
-    if "source" in old or "join" in old:
+    if earlier and ("source" in old or "join" in old):
         source = merged.pop("source")
         if own := {key: source[key] for key in source if key not in ("format", "path")}:
             merged["source"] = own
     for name, value in others.items():
         is_shared = isinstance(value, dict) and isinstance(merged.get(name), dict)
         merged[name] = value | merged[name] if is_shared else value
-    text = HEADER + _dumped(merged)
+    text = _header(keys["source"]["path"]) + _dumped(merged)
     first, second = (yaml.load(one, yaml.BaseLoader) for one in (earlier, text))  # noqa: S506  # only strings
     return earlier if first == second and earlier.startswith(MARK) else text
+
+
+def source_folder(folder: Path, earlier: str) -> str:
+    """Return the name of a saved job's folder for new data. A folder that already has other files is skipped."""
+    name = DATA_FOLDER
+    while _header(name) not in earlier and not (folder / name / EMPTY).exists():
+        if not ((folder / name).is_file() or any((folder / name).glob("[!._]*"))):
+            break
+        name = _PREFIX + name
+    return name
+
+
+def _header(source: str) -> str:
+    return HEADER.replace(f"{DATA_FOLDER}/", f"{source}/")
 
 
 def services_of(file: Path) -> str:
@@ -66,10 +81,10 @@ def services_of(file: Path) -> str:
     kept = {name: old[name] for name in _SERVICES if isinstance(old.get(name), dict)}
     for name, key in (("serve", "impressions"), ("store", "url")):
         kept.get(name, {}).pop(key, None)
-    source = old.get("source")
-    if isinstance(source, dict) and "path" in source and source["path"].value == DATA_FOLDER:
+    source: Any = old.get("source")
+    path = source["path"].value if isinstance(source, dict) and "path" in source else ""
+    if str(path).replace(_PREFIX, "") == DATA_FOLDER:
         kept["source"] = {key: source[key] for key in ("follow",) if key in source}
-        kept["source"] |= {"format": "parquet", "path": DATA_FOLDER}
     for node in (one for section in kept.values() for one in section.values()):
         _make_absolute(node, file.resolve().parent)
     return _dumped(kept)
