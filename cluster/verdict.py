@@ -118,7 +118,7 @@ def unreliable(metrics: ProgressiveMetrics) -> str | None:
             "the order of the rows predicts their labels without any feature; if the rows are "
             "sorted or grouped by label, shuffle them"
         )
-    return _COPIES if metrics.repeats.has_copies() else None
+    return _COPIES if metrics.repeats.has_copies(of_all_rows=metrics.spec.expects_repeats) else None
 
 
 def verdict_on(metrics: ProgressiveMetrics) -> Verdict:

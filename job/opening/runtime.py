@@ -71,6 +71,7 @@ def train_section(job: LoadedJob, errors: ErrorLocations, *, timed: bool) -> Tra
             has_labels=not is_recommender or job.settings.label is not None,
             top_k=train.metrics.ndcg_at if is_recommender or job.settings.serve.recommend else None,
             heads=heads if loss.heads else (),
+            expects_repeats=job.settings.model.adds_evidence and not timed,
         )
     if train.max_wait_s < 1:
         errors.reject(("train", "max_wait"), f"found {train.max_wait_s:g}s; set it to 1s or more")

@@ -8,6 +8,7 @@ import pyarrow.parquet as pq
 import pytest
 
 from tests.e2e.test_label_delay import WITH_STATE, clicks, plan_of
+from trilith import DataWarning, Model
 from trilith.base.clock import SystemClock
 from trilith.cluster.fleet.local.run import LocalRun
 from trilith.cluster.verdict import verdict_on
@@ -45,3 +46,16 @@ def test_a_log_that_is_sorted_by_label_within_each_day_is_reported(tmp_path):
     log = log.set_column(2, "ts", pa.array(1_700_000_000 + np.arange(900) // 300 * 86_400))
     log = log.sort_by([("ts", "ascending"), ("click", "descending")])
     assert "shuffle" in verdict_of(plan_of(tmp_path, log, **LABEL))
+
+
+def test_a_bandit_may_repeat_its_choices_for_returning_visitors():
+    # Each visitor rejects two items, and then clicks the third on every visit.
+    visitor, visit = np.tile(np.arange(200), 5), np.arange(1_000) // 200
+    log = pa.table(
+        {"user": visitor, "item": (visitor + visit.clip(max=2)) % 7, "click": 1 * (visit >= 2)}
+    )
+    features = dict.fromkeys(["user", "item"], "categorical")
+    model = Model(label="click", features=features, bandit={"item": "item"})
+    assert "UNRELIABLE" not in model.fit(log).metrics["verdict"]
+    with pytest.warns(DataWarning, match="remove the copies"):
+        model.fit(pa.concat_tables([log, log]))

@@ -58,13 +58,18 @@ class Repeats:
         sums = np.add.reduceat(counts[order], starts)
         self._samples[at] = np.stack([hashes[starts[:_SAMPLED]], sums[:_SAMPLED]])
 
-    def has_copies(self) -> bool:
-        """Return whether the rows of the rarer class repeat more regularly than independent events do."""
+    def has_copies(self, *, of_all_rows: bool = False) -> bool:
+        """Return whether the rows of the rarer class repeat more regularly than independent events do.
+
+        of_all_rows: Report only copies of the whole data, whose counts have a common divisor.
+        """
         each = [one for one in self._samples if one.size] or self._samples
         each = sorted(each, key=lambda one: (one.size, -int(one[0].max(initial=0))))
         (hashes, counts), (other_hashes, others) = each[0], each[-1]
         if len(counts) < _LEAST_OF_CLASS or sum(one.shape[1] for one in each) < _LEAST:
             return False
+        if of_all_rows:
+            return bool(np.gcd.reduce(np.append(counts, others)) > 1)
         # Oversampling repeats the rarer class evenly, and leaves the other class alone.
         if others.mean() < min(2, counts.mean() / 1.5) and counts.std() < 0.7 * counts.mean():
             return True

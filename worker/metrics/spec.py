@@ -53,6 +53,8 @@ class MetricsSpec:
     has_labels: bool = True
     # Set if the job reads the examples of its own joiner.
     loop: LoopSpec | None = None
+    # Whether equal rows are expected: a bandit without event times repeats its choices for returning visitors.
+    expects_repeats: bool = False
 
     window_s: Duration | None = key(
         "Length of the event-time windows that get their own metrics. null: no windows.",
@@ -127,6 +129,7 @@ class MetricsSpec:
     def to_dict(self) -> dict[str, Any]:
         """Return the settings as numbers, strings and lists, for from_dict()."""
         found = asdict(self)
+        del found["expects_repeats"]  # only the verdict reads it, from the job's own spec
         # Leave out defaults that older releases do not know.
         for name, default in (
             *(("of_numbers", False), ("heads", ()), ("shown", None)),
