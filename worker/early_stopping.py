@@ -3,7 +3,10 @@
 from collections import deque
 from collections.abc import Callable, Iterable
 
+import numpy as np
+
 from trilith.ingest.sources.passes import name_in_pass, pass_of
+from trilith.model.assemble import select
 from trilith.ps.client import RoutingClient
 from trilith.ps.messages import Push
 from trilith.ps.stream import Positions, Span
@@ -12,7 +15,7 @@ from trilith.worker.state import PassProgress
 from trilith.worker.stream.preparation import Prepared
 
 # A job with fewer new records keeps all its passes, because the held-out loss would be too noisy.
-FEWEST_RECORDS = 5_000
+FEWEST_RECORDS = 500
 _HELD_SHARE, _MOST_HELD_EXAMPLES = 0.1, 32_768
 # A deep model can overfit within a tenth of a pass.
 _CHECKS_PER_PASS = 16
@@ -52,6 +55,9 @@ class EarlyStopping:
             now = saved._replace(passes=self._passes)  # resume
         while held and size - _records_of(held[0]) >= _HELD_SHARE * now.records:
             size -= _records_of(held.popleft())
+        if size > 2 * _HELD_SHARE * now.records:
+            held[0] = _without_first(held[0], int(size - _HELD_SHARE * now.records))
+            size = sum(map(_records_of, held))
         in_job = now.records * max(1, stream.assignment.partitions_in_job / len(self._own))
         if in_job < FEWEST_RECORDS or size >= now.records / 2 or not self._examples:
             size = 0
@@ -114,6 +120,16 @@ class EarlyStopping:
 
 def _in_passes(offsets: Positions, numbers: Iterable[int]) -> Positions:
     return {name_in_pass(name, number): at for number in numbers for name, at in offsets.items()}
+
+
+def _without_first(prepared: Prepared, most: int) -> Prepared:
+    """Drop up to `most` records from the start of a batch, and keep its slates whole."""
+    records = prepared.records
+    is_cut = np.minimum.accumulate(records.slate_starts[::-1])[::-1] == records.places
+    cuts = records.places[is_cut & (records.places <= records.begin + most)]
+    place = int(cuts.max(initial=records.begin))
+    rows = np.flatnonzero(records.places >= place)
+    return Prepared(records.split_at(place)[1], select(prepared.batch, rows))
 
 
 def _records_of(prepared: Prepared) -> int:

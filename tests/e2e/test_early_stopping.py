@@ -81,9 +81,20 @@ def test_passes_that_help_continue(loss):
     assert model(passes=3, loss=loss).fit(table).metrics["passes"]["made"] == 3
 
 
-def test_a_small_table_keeps_all_passes():
-    metrics = model(passes=4).fit(clicks(2_000)).metrics
-    assert metrics["examples"] == 8_000
+@pytest.mark.parametrize("rows", [600, 2_100])
+@pytest.mark.parametrize("keys", [{}, {"loss": "squared"}, {"slates": {"column": "request"}}])
+def test_a_table_of_a_few_batches_stops_early_too(rows, keys):
+    trained = model(passes=20, batch_size=1_024, **keys).fit(clicks(rows))
+    passes = trained._fitted.engine.ledger.passes
+    assert passes.made < 10
+    assert rows / 10 <= passes.held_out <= rows / 5
+    assert "slates" not in keys or passes.held_out % 3 == 0
+    assert sum(trained.history["examples"].to_pylist()) == rows
+
+
+def test_a_tiny_table_keeps_all_passes():
+    metrics = model(passes=4).fit(clicks(400)).metrics
+    assert metrics["examples"] == 1_600
     assert metrics["passes"] == {"made": 4, "reason": "too few new records to stop early"}
 
 
