@@ -73,6 +73,7 @@ class ModelRecipe(Struct, frozen=True):
 
     initial_bias: The log-odds at which predictions start, or None to follow the mean label.
     pairs: The number of pairs of features whose labels are counted, or None without pair counts.
+    labels: The encoding of each binary label column whose first records showed one (model.labels).
     """
 
     version: int = VERSION
@@ -82,6 +83,7 @@ class ModelRecipe(Struct, frozen=True):
     initial_bias: Decision[float | None] = Decision(None)
     pairs: Decision[int | None] = Decision(None)
     floor: Decision[bool] = Decision(False)
+    labels: Decision[dict[str, str] | None] = Decision(None)
 
 
 @dataclass(frozen=True, slots=True)
@@ -145,4 +147,6 @@ def recipe_text(facts: Mapping[str, Any]) -> str:
 def _summary(value: object) -> str:
     if isinstance(value, bool):
         return "on" if value else "off"
+    if isinstance(value, dict):
+        return ", ".join(f"{name} {each}" for name, each in value.items())
     return "none" if value is None else str(value)

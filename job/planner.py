@@ -249,6 +249,7 @@ def _model_plan(
         checks,
         served=served,
         impressions=impression_reader(features, model),
+        encodings={} if job.settings.join else recipe.labels.value or {},  # a joiner writes 0/1
     )
 
     unique = unique_events(job, errors)

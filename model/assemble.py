@@ -22,7 +22,7 @@ from trilith.model.slates import DRAWN_SLATE
 from trilith.model.values import shown, texts
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
+    from collections.abc import Collection, Mapping, Sequence
 
     from trilith.base.arrays import F32, F64, I64, Bool
     from trilith.model.calibration import NegativeSampling
@@ -62,6 +62,7 @@ class Assembled:
     batch: Batch
     bad_rows: Sequence[BadRow]
     numbers: F64 | None = None
+    notes: Collection[str] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -85,6 +86,7 @@ class ExampleSpec:
     checks: Mapping[str, ColumnCheckSection] = field(default_factory=dict)
     served: ServedScores | None = None
     impressions: ImpressionReader | None = None
+    encodings: Mapping[str, str] = field(default_factory=dict)  # see ModelRecipe.labels
 
     @property
     def answers(self) -> tuple[str, ...]:
@@ -139,6 +141,7 @@ class ExampleSpec:
         """
         columns, _ = self.features.with_computed(columns)
         rows = InputRows(columns, event_ts_us, self.features.missing)
+        rows.encodings = self.encodings
         labels = self.label.extract(rows)
         weights = None if self.weight is None else self.weight.extract(rows)
         for name, check in self.checks.items():
@@ -167,7 +170,7 @@ class ExampleSpec:
             served=None if self.served is None else self.served.extract(columns, labels, spans),
             impressions=impressions,
         )
-        return _without(batch, numbers, rejections, columns)
+        return replace(_without(batch, numbers, rejections, columns), notes=rows.notes)
 
     @property
     def update_rule(self) -> UpdateRule | None:

@@ -10,19 +10,21 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
 import pyarrow as pa
+import pyarrow.compute as pc
 import pyarrow.types as pt
 
 from trilith.model.arrow import plain, trimmed
 from trilith.model.errors import FeatureError
-from trilith.model.features.rows import MISSING
+from trilith.model.features.rows import MISSING, InputRows
 from trilith.model.fids import MISSING_IDENTITY, column_fids
 from trilith.model.loss import LOGISTIC
+from trilith.model.values import texts
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
 
-    from trilith.base.arrays import F32, Bool
-    from trilith.model.features.rows import InputRows
+    from trilith.base.arrays import F32, F64, Bool
+    from trilith.model.arrow import Column
     from trilith.model.loss import Loss
 
 # The squares of larger labels would risk overflow in float32.
@@ -36,6 +38,11 @@ _COMPARE: Mapping[str, Callable[[Any, Any], Any]] = MappingProxyType(
     {">=": operator.ge, "<=": operator.le, ">": operator.gt, "<": operator.lt}
 )
 _FEATURE = "label"
+# The ways to write a binary label, as NEGATIVE/POSITIVE. False and true are the numbers 0 and 1.
+USUAL_ENCODING, FROM_ONE, _WORDS = "0/1", "1/2", ("no/yes", "n/y", "f/t")
+_STANDARD = MappingProxyType({USUAL_ENCODING: "-1", "-1/1": "0"})  # with the other's negative
+_NOT_BINARY = "is not 0 and 1, -1 and 1, or true and false"
+_AS_NUMBER = "set positive_if to the positive values, or loss to squared to predict the number"
 _HOW = (
     'use >=, <=, > or < with a number (">= 4"), == or != with a value ("== purchase"), or "in" or "not '
     'in" with a list ("in [cart, purchase]")'
@@ -60,8 +67,8 @@ class LabelSpec:
 
     positive_if: A numeric comparison such as ">= 4", or "== purchase", "!= view", "in [cart, purchase]" or
         "not in [...]". Values are compared like IDs, so "12" equals 12. Quote values with commas or outer
-        spaces; "" matches a missing value. If None, the labels must be 0/1, -1/1 or true/false in any case,
-        or numbers for a regression loss.
+        spaces; "" matches a missing value. If None, the labels must be in the column's encoding
+        (InputRows.encodings), or numbers for a regression loss. Without one, -1 is read like 0, with a warning.
     Raises FeatureError if the rule is malformed or is combined with a regression loss.
     """
 
@@ -142,13 +149,48 @@ class LabelSpec:
         return values.astype(np.float32)
 
     def _plain_labels(self, rows: InputRows) -> F32:
-        numbers = rows.numbers(_FEATURE, self.column)
-        positive: Bool = numbers.values == 1.0
-        bad = ~positive & (numbers.values != 0.0) & (numbers.values != -1.0)
-        if bad.any():
-            rows.reject(numbers.missing, _FEATURE, self.column, MISSING)
-            rows.reject(bad, _FEATURE, self.column, "is not 0 and 1, -1 and 1, or true and false")
+        column, encoding = self.column, rows.encodings.get(self.column, USUAL_ENCODING)
+        negative, positive = _classes(rows, column, encoding)
+        if (bad := ~(negative | positive)).any():
+            numbers = rows.numbers(_FEATURE, column)
+            rows.reject(numbers.missing, _FEATURE, column, MISSING)
+            other = bad & (np.isin(numbers.values, (-1, 0)) | (encoding not in _STANDARD))
+            if column in rows.encodings:
+                found = _STANDARD.get(encoding, "another value")
+                problem = f"has {found}, but its first records use {encoding}; {_AS_NUMBER}"
+                rows.reject(other, _FEATURE, column, problem)
+            elif other.any():
+                rows.notes.add(f"label {column!r} has -1, which is read like 0; {_AS_NUMBER}")
+            rows.reject(bad & ~other, _FEATURE, column, _NOT_BINARY)
         return positive.astype(np.float32)
+
+
+def encodings_of(rows: InputRows, column: str) -> dict[str, str]:
+    """Map a column to the binary encoding that fits most of its values. Return {} if they do not show one."""
+    numbers = rows.numbers(_FEATURE, column)
+    names = (*_STANDARD, FROM_ONE, *(() if numbers.unreadable is None else _WORDS))
+    counts = {name: np.sum(_classes(rows, column, name), axis=1) for name in names}
+    best = max(counts, key=lambda name: counts[name].sum())
+    # Ratings and counts also have 1 and 2, so the other encodings allow only a few stray values.
+    fits = best in _STANDARD or counts[best].sum() >= 0.98 * np.count_nonzero(~numbers.missing)
+    return {column: best} if fits and (best in _WORDS or counts[best][0]) else {}
+
+
+def binary_labels(column: Column, positive_if: str | None = None) -> tuple[F64, str | None]:
+    """Return a whole column as 0 and 1, with NaN for invalid values, and the column's encoding."""
+    rows = InputRows(pa.record_batch({_FEATURE: column}), np.empty(0, np.int64))
+    rows.encodings = {} if positive_if else encodings_of(rows, _FEATURE)
+    found = LabelSpec(_FEATURE, positive_if).extract(rows).astype(np.float64)
+    found[list(rows.rejections)] = np.nan
+    return found, rows.encodings.get(_FEATURE)
+
+
+def _classes(rows: InputRows, column: str, encoding: str) -> list[Bool]:
+    """Return the masks of a column's negative and positive values in an encoding."""
+    if encoding not in _WORDS:
+        return [rows.numbers(_FEATURE, column).values == int(each) for each in encoding.split("/")]
+    words: Any = pc.call_function("utf8_lower", [trimmed(texts(rows.scalars(_FEATURE, column))[0])])
+    return [np.asarray(pc.is_in(words, pa.array([each]))) for each in encoding.split("/")]
 
 
 def _parsed(text: str) -> _Rule:

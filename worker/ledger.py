@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from contextlib import suppress
 from dataclasses import replace
 from typing import TYPE_CHECKING
@@ -59,7 +60,7 @@ class Ledger:
     late: The number of examples more than `lateness_us` behind `event_ts_us`, the latest event time.
     `retimed` counts examples whose event time was corrected, and `repeated` counts dropped duplicates.
     `catalog_updates` counts the records that only changed attributes.
-    Other objects may read `metrics` and `quarantine` between batches.
+    Other objects may read `metrics` and `quarantine` between batches. `warn` reports each batch note once.
     """
 
     def __init__(
@@ -81,6 +82,8 @@ class Ledger:
         self._uncounted: list[pa.RecordBatch] = []
         self._uncounted_rows = 0
         self.quarantine = quarantine
+        self.warn: Callable[[str], None] = logging.getLogger(__name__).warning
+        self._warned: set[str] = set()
         self.validating = True
         self.examples = self.batches_dropped = self.positions_skipped = 0
         self.positions: Positions = {}
@@ -107,6 +110,9 @@ class Ledger:
         Replayed examples and batches that were already applied are not counted again. If MetricsError is
         raised, no part of the batch was counted.
         """
+        for note in sorted({*prepared.notes} - self._warned):
+            self._warned.add(note)
+            self.warn(note)
         if prepared.replayed:
             prepared = prepared.fresh
             learned = learned.of_first(prepared.batch.size)

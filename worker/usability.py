@@ -44,7 +44,7 @@ _ADVICE: Sequence[tuple[str, str]] = (
     ("^label.* is beyond", "convert the label to a larger unit"),
     (
         "^label",
-        'set label.positive_if to the values that count as positive, such as ">= 4" or "== purchase"',
+        'set label.positive_if to the values that count as positive, such as ">= 4" or "== purchase", or label.loss to squared to predict an amount or a rate',
     ),
     ("is missing and has no default", "set the feature's `missing` key to a default number"),
     ("two readings", ("set source.decimal and source.thousands to match the numbers in the files")),

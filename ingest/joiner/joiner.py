@@ -54,6 +54,14 @@ if TYPE_CHECKING:
 
 # The limit on examples per step, apart from those due at the same instant.
 MOST_EXAMPLES = 1 << 14
+_VOID = (
+    "{0.action} actions with a value of 0 or less do not count as positive; if they should, omit the "
+    "value, or set join.labels.{0.name}.value to ignored"
+)
+_AMOUNT = (
+    "{0.action} actions with any value above 0 give the label 1; set join.labels.{0.name}.value to "
+    "last to train on the value, or to ignored to silence this warning"
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -91,6 +99,7 @@ class Joiner:
         """
         self.spec = spec
         self.counts = JoinCounts()
+        self.warnings: set[str] = set()  # about the values of actions; the caller reports them
         self.watermark_us = BEFORE_ALL
         self.segments = Segments() if segments is None else segments
         self._part, self._parts = part, parts
@@ -368,7 +377,15 @@ class Joiner:
         table.set_due(entries, np.where(phases == ENDED, NEVER, due_us))
 
     def _usable_actions(self, records: pa.RecordBatch) -> NewActions:
-        return self._own_usable(*actions_for(records, self.spec.labels, self._latest_us))
+        """Return the actions that set a label. For a binary label, a value of 0 or less means no action."""
+        found = self._own_usable(*actions_for(records, self.spec.labels, self._latest_us))
+        for number in np.unique(found.labels[found.values != 1]).tolist():
+            label, is_own = self.spec.labels[number], found.labels == number
+            if label.keep == "occurred" and not label.ignores_value:
+                for is_above in np.unique(found.values[is_own & (found.values != 1)] > 0):
+                    self.warnings.add((_AMOUNT if is_above else _VOID).format(label))
+                found = found.where(~is_own | (found.values > 0))
+        return found
 
     def _take_unused(self, records: pa.RecordBatch, acted: NewActions | None) -> NewActions | None:
         """Process clients' reports that a response was not shown. Return `acted` plus these reports, for

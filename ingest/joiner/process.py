@@ -259,12 +259,15 @@ class JoinerProcess(Closing):
         self._gathered, self._gathered_rows, self._gathered_bytes = {}, 0, 0
         if ACTIONS in records:
             records[ACTIONS] = self._pass_updates(records[ACTIONS])
+        warned = {*self._joiner.warnings}
         joined = self._joiner.step(  # 1
             records.get(IMPRESSIONS), records.get(ACTIONS), watermark_us, self._inputs.latest_us
         )
         self._changes.add(joined)
         if joined.examples is not None:
             self._unwritten_bytes += joined.examples.nbytes
+        for warning in sorted(self._joiner.warnings - warned):
+            logger.warning("%s", warning)
         for name, message in _WARNINGS.items():
             if (count := getattr(self.counts, name)) >= self._warn_at[name]:
                 self._warn_at[name] = 2 * count

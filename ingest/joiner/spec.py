@@ -36,6 +36,7 @@ class LabelSpec:
     action, window_us: The action that counts, and for how long after the impression it counts.
     keep: "occurred" gives 1 or 0. The others give the first, last or largest action value, or null.
     delay: Whether to add the column NAME_delay_us with the time from impression to action.
+    ignores_value: Whether an "occurred" label also counts an action whose value is 0 or less.
     """
 
     name: str
@@ -43,6 +44,7 @@ class LabelSpec:
     window_us: int
     keep: Keep = "occurred"
     delay: bool = False
+    ignores_value: bool = False
 
     @property
     def columns(self) -> tuple[str, ...]:

@@ -72,6 +72,7 @@ def check_delays(poll: DataPreview) -> Iterator[str]:
     heads = poll.source.read("", 0) if isinstance(poll.source, MemorySource) else poll.heads
     for columns in islice(chain(poll.first_chunks(), (one.columns for one in heads)), 1):
         rows = InputRows(poll.examples.features.with_computed(columns)[0], np.empty(0, np.int64))
+        rows.encodings = poll.examples.encodings
         times, labels = time.extract(rows), poll.examples.label.extract(rows)
         known, reasons = delay.arrivals(columns, times)
         good = np.delete(np.arange(rows.size), [*{*reasons, *rows.rejections}])

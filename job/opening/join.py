@@ -59,8 +59,9 @@ def join_spec(job: LoadedJob, errors: ErrorLocations) -> JoinSpec | None:
                     name,
                     name if label.action is None else label.action,
                     _microseconds(label.window),
-                    label.value,
+                    "occurred" if label.value == "ignored" else label.value,
                     label.delay,
+                    ignores_value=label.value == "ignored",
                 )
                 for name, label in section.labels.items()
             ),

@@ -50,7 +50,7 @@ def loop_of(job: LoadedJob, recommended: str | None) -> LoopSpec | None:
     trained = [one.column for one in (settings.label, *(settings.labels or ())) if one is not None]
     name = next(name for name in (*trained, *join.labels) if name in join.labels)
     label, first_s, pending_s = join.labels[name], join.first_window or 0.0, 0.0
-    adds_late = label.value in ("occurred", "first")
+    adds_late = label.value in ("occurred", "ignored", "first")
     if join.policy == "fake_negatives":
         pending_s = label.window
     elif join.policy == "two_windows" and label.window > first_s and adds_late:

@@ -36,7 +36,8 @@ def check_recommender(job: LoadedJob, errors: ErrorLocations) -> None:
     if settings.serve.recommend is not None and settings.serve.recommend.item != model.item:
         errors.reject(("serve", "recommend", "item"), f"it must equal model.item, {model.item}")
     for name, one in () if settings.join is None else settings.join.labels.items():
-        if settings.label is not None and settings.label.column == name and one.value != "occurred":
+        is_own = settings.label is not None and settings.label.column == name
+        if is_own and one.value not in ("occurred", "ignored"):
             problem = "a recommender predicts whether an action occurs; leave value out"
             errors.reject(("join", "labels", name, "value"), problem)
     _check_features(job, model, errors)

@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
 import msgspec
+import numpy as np
 
 from trilith.base.errors import SpecError
+from trilith.job.errors import JobFileError
 from trilith.job.model_recipe import VERSION, Decision, ModelRecipe
 from trilith.job.recipe.defaults import Defaults
 from trilith.job.recipe.legacy import legacy_recipe
@@ -15,6 +18,10 @@ from trilith.job.recipe.pairs import with_pairs
 from trilith.job.recipe.slates import decide_slates, slates_of
 from trilith.job.recipe.stacking import decide_stacking
 from trilith.job.recipe.statistics import with_statistics
+from trilith.job.schema.event_source import FilesSource
+from trilith.model.features.rows import InputRows
+from trilith.model.labels import USUAL_ENCODING, encodings_of
+from trilith.model.loss import LOSSES
 
 if TYPE_CHECKING:
     from trilith.job.model_recipe import RecipeInputs
@@ -39,7 +46,30 @@ def resolve_recipe(
     initial_bias = Defaults(given.job).initial_bias(given.stored)
     floor = Defaults(given.job).floor(given.stored)
     recipe = ModelRecipe(given.version, slates, statistics, stacking, initial_bias, pairs, floor)
-    return recipe, features
+    return msgspec.structs.replace(recipe, labels=_encodings(given, features)), features
+
+
+def _encodings(given: RecipeInputs, features: FeatureSpec) -> Decision[dict[str, str] | None]:
+    """Return the stored encodings of the binary labels, or for a new model those of its first records."""
+    settings, section, found = given.job.settings, given.job.settings.source, dict[str, str]()
+    stored = given.stored and given.stored.labels.value
+    # Reading the first records of a sorted file or a remote stream would delay every start.
+    is_cheap = isinstance(section, FilesSource) and not (section.order_by or settings.stages)
+    for label in filter(None, settings.labels or [settings.label]):
+        name, joined = label.column, settings.join and settings.join.labels.get(label.column)
+        if label.positive_if or LOSSES[label.loss].of_numbers:
+            continue
+        if given.stored is not None:
+            found |= {name: stored[name]} if stored and name in stored else {}
+        elif joined and joined.value in ("occurred", "ignored") and not settings.stages:
+            found[name] = USUAL_ENCODING
+        elif is_cheap and not settings.explode and name not in (settings.computed or ()):
+            with suppress(JobFileError):  # a feed's label is optional
+                if records := given.first_records([name]):
+                    rows = InputRows(records, np.empty(0, np.int64), features.missing)
+                    found |= encodings_of(rows, name)
+    reason = "" if {*found.values()} <= {USUAL_ENCODING} else "negative/positive, as first read"
+    return Decision(found or None, reason, "label.positive_if")
 
 
 def stored_recipe(stored: ModelDescription, job: LoadedJob) -> ModelRecipe:

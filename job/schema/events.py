@@ -58,12 +58,12 @@ class EventTimeSection(PydanticSection):
 
 
 class LabelSection(PydanticSection):
-    """The prediction target: a binary column (0/1, -1/1 or true/false), any column with a rule, or a number."""
+    """The prediction target: a binary column (such as 0/1, -1/1 or no/yes), any column with a rule, or a number."""
 
     column: Text = key("Column that holds the label.", "clicked")
     positive_if: str | None = key(
         "Rule that selects the positive values: a comparison (>=, >, <=, <, ==, !=), `in […]` or `not "
-        "in […]`. If null, 1 and true are positive.",
+        "in […]`. If null, the column must be binary.",
         ">= 4",
         "== purchase",
         "in [cart, purchase]",

@@ -33,9 +33,10 @@ class JoinedLabelSection(PydanticSection):
         "Attribution window: how long after the impression an action still counts, in event time.",
         "3d",
     )
-    value: Literal["occurred", "first", "last", "largest"] = key(
-        "Value of the label. occurred gives 1 if the action happened, and 0 otherwise. first, last and "
-        "largest give the value of that action, or null if there was none.",
+    value: Literal["occurred", "ignored", "first", "last", "largest"] = key(
+        "Value of the label. occurred gives 1 if the action happened with a value above 0 or without one, "
+        "and 0 otherwise. ignored gives 1 for any value. first, last and largest give the value of that "
+        "action, or null if there was none.",
         "largest",
         default="occurred",
     )

@@ -15,7 +15,7 @@ from trilith.model.packed import members_of
 from trilith.model.values import identifiers, python_value
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable
+    from collections.abc import Iterable, Mapping
 
     import pyarrow as pa
 
@@ -71,6 +71,9 @@ class InputRows:
         self.event_ts_us = event_ts_us
         self.missing = missing
         self.rejections: dict[int, Rejection] = {}
+        # The encoding of each binary label column (model.labels), and the warnings about labels.
+        self.encodings: Mapping[str, str] = {}
+        self.notes: set[str] = set()
         self._columns = columns
         self._shared = shared
         self._in_shared = frozenset[str]() if shared is None else frozenset(shared.schema.names)
@@ -80,7 +83,7 @@ class InputRows:
     def aside(self) -> InputRows:
         """Return a view of the same rows. Rejecting a row in the view does not reject it here."""
         other = InputRows(self._columns, self.event_ts_us, self.missing, self._shared)
-        other._numbers = self._numbers
+        other._numbers, other.notes, other.encodings = self._numbers, self.notes, self.encodings
         return other
 
     @property

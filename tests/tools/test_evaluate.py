@@ -207,7 +207,7 @@ def test_what_a_log_does_not_have_is_named(tmp_path: Path, arguments: list[str],
 
 @pytest.mark.parametrize(
     ("row", "said"),
-    [("yes,25,1", "column click has no number"), ("1,25,1", "goes up to 25: give probabilities")],
+    [("much,25,1", "column click has no number"), ("1,25,1", "goes up to 25: give probabilities")],
 )
 def test_what_is_wrong_with_all_rows_is_told(tmp_path: Path, row: str, said: str) -> None:
     (tmp_path / "log.csv").write_text(f"click,propensity,greedy\n{row}\n{row}\n")
@@ -274,3 +274,22 @@ def test_slates_that_the_client_changed_are_left_out_with_a_warning(tmp_path):
     found = json.loads(result.stdout)
     assert (found["requests"], found["changed_requests"]) == (2, 6)
     assert "changed the slate in 6 of 8" in result.stderr
+
+
+@pytest.mark.parametrize(
+    ("rewards", "mean", "warning"),
+    [
+        ([0, 0, 0, 1], 0.25, None),
+        (["no", "No", "no", "yes"], 0.25, None),
+        ([-1, -1, -1, 1], 0.25, "click has -1/1"),
+        ([1, 1, 1, 2], 0.25, "click has 1/2"),
+        ([-1, -1, 0, 1], -0.25, None),
+        ([-1, -1, 0.5, 1], -0.125, None),
+    ],
+)
+def test_a_binary_reward_is_read_as_in_training(rewards, mean, warning, tmp_path):
+    write_csv(pa.table({"click": rewards * 100, "propensity": [0.5] * 400}), tmp_path / "log.csv")
+    arguments = ["evaluate", str(tmp_path / "log.csv"), "--target", "0.5", "--json"]
+    found = json.loads(CliRunner().invoke(app, arguments).stdout)
+    assert (found["logged"][0], found["ips"][0]) == pytest.approx((mean, mean))
+    assert [each.partition(",")[0] for each in found["warnings"]] == ([warning] if warning else [])

@@ -18,6 +18,7 @@ from trilith.ingest.sources.files import find_files
 from trilith.ingest.stream.events import ACTED, COUNTER, SHOWN
 from trilith.job.opening.file import all_columns_reader
 from trilith.job.schema.problems import did_you_mean
+from trilith.model.labels import USUAL_ENCODING, binary_labels
 from trilith.model.numbers import numbers_of
 from trilith.model.values import texts
 from trilith.tools.evaluation.estimates import LoggedChoices
@@ -80,7 +81,7 @@ class Coverage(NamedTuple):
     left_out: The number of rows that were dropped as unusable.
     reported_requests: The number of requests whose client reported the shown items.
     changed_requests: Those of them that were dropped because the client changed the server's slate.
-    warnings: The reasons why the dropped rows may bias the estimates.
+    warnings: The reasons why the dropped rows may bias the estimates, and how the rewards were decoded.
     """
 
     left_out: int
@@ -112,6 +113,8 @@ def read_choices(path: str, columns: ChoiceColumns) -> tuple[LoggedChoices, Cove
         for name in wanted:
             is_there = name in records.schema.names
             found = numbers_of(records.column(name)).values if is_there else None
+            if name == columns.reward and found is not None and np.isnan(found).all():
+                found = binary_labels(records.column(name))[0]  # words, such as yes and no
             numbers[name].append(np.full(records.num_rows, np.nan) if found is None else found)
         if columns.request is not None:
             is_there = columns.request in records.schema.names
@@ -132,9 +135,14 @@ def read_choices(path: str, columns: ChoiceColumns) -> tuple[LoggedChoices, Cove
         encoded: Any = pa.chunked_array(requests).combine_chunks().dictionary_encode()
         request = encoded.indices.fill_null(-1).to_numpy()
     corrects = (values[CORRECTS] == 1) & (REQUEST in known)
-    values[columns.reward] = _corrected(values[columns.reward], np.concatenate(keys), corrects)
+    rewards, notes = values[columns.reward], []
+    binary, encoding = binary_labels(pa.array(rewards))
+    if encoding not in (None, USUAL_ENCODING) and (np.isnan(binary) == np.isnan(rewards)).all():
+        rewards, notes = binary, [f"{columns.reward} has {encoding}, read as 0/1 as in training"]
+    values[columns.reward] = _corrected(rewards, np.concatenate(keys), corrects)
     firsts = {name: values[name][~corrects] for name in columns.numbers}
-    return _choices(columns, firsts, request[~corrects], values[PLANNED][~corrects])
+    log, coverage = _choices(columns, firsts, request[~corrects], values[PLANNED][~corrects])
+    return log, coverage._replace(warnings=(*notes, *coverage.warnings))
 
 
 def _without_counters(records: pa.RecordBatch) -> pa.RecordBatch:

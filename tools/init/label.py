@@ -7,10 +7,8 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
-import pyarrow as pa
 
-from trilith.model.features.rows import InputRows
-from trilith.model.labels import LabelSpec
+from trilith.model.labels import binary_labels
 from trilith.tools.init.columns import find_column, vocabulary
 from trilith.tools.init.errors import InitError, NoLabelError
 
@@ -132,10 +130,7 @@ def infer_label(
         if column.numbers is None:
             raise InitError(f"--loss {loss} needs numbers, but {column.name} has other values")
         return Label(column, reason, section, column.numbers)
-    batch = pa.RecordBatch.from_arrays([column.column], names=[column.name])
-    rows = InputRows(batch, np.empty(0, np.int64))
-    target = LabelSpec(column.name, positive_if).extract(rows).astype(np.float64)
-    target[list(rows.rejections)] = np.nan
+    target, _ = binary_labels(column.column, positive_if)
     if np.isnan(target).all():
         raise InitError(
             f"the rule {positive_if} fits no value of {column.name}; change --positive-if"
@@ -160,7 +155,9 @@ def _rule(column: Profile) -> tuple[str | None, str | None, str]:
         return _string_rule(column), None, "strings"
     values, counts = np.unique(numbers[~np.isnan(numbers)], return_counts=True)
     # A few stray values do not change the kind of label.
-    is_binary = counts[np.isin(values, (-1, 0, 1))].sum() >= 0.98 * counts.sum()
+    is_binary = any(
+        counts[np.isin(values, (low, 1))].sum() >= 0.98 * counts.sum() for low in (0, -1)
+    )
     is_rating = len(values) <= _MOST_CLASSES and values[0] >= 0 and values[-1] <= 10
     is_rating &= column.has_word(RATINGS) or (values[0] > 0 and values[-1] in (5, 10))
     if empty > 0.05 and values[0] > 0 and (len(values) == 1 or (empty > 0.5 and not is_rating)):

@@ -173,6 +173,7 @@ class Client:
 
         request: The prediction that the item was shown from, or its request ID.
         item: The item's value in the column named by serve.impressions.item.
+        value: The reward. For a binary label, 0 or less means that the action did not happen.
         event_ts_us: The time of the action in microseconds since the Unix epoch. Default: now.
         """
         self._send_action(request, {"item": item, "action": action, "value": value}, event_ts_us)

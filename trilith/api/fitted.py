@@ -35,6 +35,7 @@ from trilith.job.data_notes.slates import undeclared_slates
 from trilith.job.schema.compatibility import require, setting_warnings
 from trilith.job.schema.document import url_or_path
 from trilith.model.arrow import plain
+from trilith.model.labels import FROM_ONE
 from trilith.model.packed import packed_name
 from trilith.model.recommender.events import EventWeights
 from trilith.worker.stream.replay import FIRST_REPLAY
@@ -70,6 +71,7 @@ class Fitted:
         names = () if reader is None else reader.inputs
         self._served = ServedInputs(packed_name(names), len(names)) if names else None
         self._single: SingleRecords | None = None
+        engine.ledger.warn = warn
         self.single_calls, self._warned = 0, set[str]()
         self._checked_uses: set[tuple[str, ...]] = set()
         # The table of a training call that raised: its partition, the suffix of that name, and the passes to reach.
@@ -91,6 +93,8 @@ class Fitted:
                     )
                     keys = keys | {"pairs": pairs}
         plan = opened.plan(job_of(with_tables_as_source(keys) | store, folder))
+        if FROM_ONE in plan.examples.encodings.values():
+            warn("the label 2 is read as positive, and 1 as negative; to choose, pass positive_if")
         keys = {key: value for key, value in keys.items() if key != "init_from"}
         job = job_of(with_tables_as_source(keys), folder)
         fitted = cls(keys, job, saving.new_engine(plan, SystemClock(), warn), given)
@@ -132,10 +136,15 @@ class Fitted:
         fitted, records, guesses = self, self._first_records, self.guesses
         contradicted = guesses.contradicted(record)
         is_last = records is not None and len(records) + 1 == _FIRST_RECORDS
-        if records and (contradicted or is_last) and guesses.revisions < _MOST_REVISIONS:
+        # A label of -1 or a string may be the first to show its column's encoding.
+        value = None if records is None or examples.encodings else record.get(self.label)
+        is_coded = isinstance(value, str) or str(value) in ("-1", "-1.0")
+        is_coded &= not (label.loss.of_numbers or getattr(label, "positive_if", None))
+        is_due = is_coded or (records and (contradicted or is_last))
+        if records is not None and is_due and guesses.revisions < _MOST_REVISIONS:
             guesses.revisions += 1
             with suppress(TrilithError):  # the features then stay, and report() warns
-                fitted = self._revised(records, record)
+                fitted = self._revised(records, record, is_new=is_coded)
                 fitted.guesses.ids -= contradicted & guesses.ids
                 contradicted = set()
         if contradicted:
@@ -160,12 +169,12 @@ class Fitted:
             fitted._first_records = None if is_last else records  # noqa: SLF001
         return fitted
 
-    def _revised(self, trained: list[Keys], record: Keys) -> Fitted:
+    def _revised(self, trained: list[Keys], record: Keys, *, is_new: bool) -> Fitted:
         """Return a model that has trained on `trained`, with features that also suit the next record."""
         fitted, folder = self, self.job.document.folder
         data = TableData([*trained, record], self._given, folder)
         keys = data.keys_with_kinds()
-        if any(keys.get(name) != self.keys.get(name) for name in ("features", "pairs")):
+        if is_new or any(keys.get(name) != self.keys.get(name) for name in ("features", "pairs")):
             fitted = Fitted.new(data, self._given, folder)
             fitted.guesses.revisions = self.guesses.revisions
             fitted.engine.stored = self.engine.stored

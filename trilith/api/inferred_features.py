@@ -13,9 +13,9 @@ from trilith.api.model_keys import IN_ORDER, as_section, is_recommender
 from trilith.base.errors import SpecError
 from trilith.job.recipe.intercept import intercept_for
 from trilith.job.schema.job_file import without_ranges
-from trilith.model.arrow import is_list
-from trilith.model.features.rows import InputRows
-from trilith.model.labels import LabelSpec
+from trilith.model.arrow import is_list, plain
+from trilith.model.labels import binary_labels
+from trilith.model.missing import USUAL
 from trilith.model.numbers import numbers_of
 from trilith.tools.init.columns import Profile
 from trilith.tools.init.event_time import times_in
@@ -26,7 +26,6 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
 
     from trilith.api.model_keys import Keys
-    from trilith.base.arrays import F64
 
     # Returns some values of a column, or None if the data has no such column.
     ColumnOf = Callable[[str], Any]
@@ -58,10 +57,12 @@ def with_kinds(keys: Keys, names: Sequence[str], column_of: ColumnOf, *, are_tex
     label = (keys.get("labels") or [keys.get("label") or {}])[0]
     labels = column_of(label.get("column", ""))
     target = None if labels is None or lists else numbers_of(labels).values
+    if target is not None and np.isnan(target).all():  # words, such as yes and no
+        target = binary_labels(labels)[0]
     others: list[Keys] = [{**one, "name": None, "column": None} for one in entries if len(one) > 1]
     named = {*_strings_in([others, keys | dict.fromkeys(_ANY_KIND)])}
     counted = as_section(keys.get("statistics"), "kind").get("of") or ()  # these must be IDs
-    found, notes = [], dict[str, list[str]]()
+    found, notes, blanks = [], dict[str, list[str]](), set[str]()
     for entry in entries:
         name = entry.get("column") or entry.get("name")
         if "kind" not in entry and name in (keys.get("computed") or ()):
@@ -82,6 +83,8 @@ def with_kinds(keys: Keys, names: Sequence[str], column_of: ColumnOf, *, are_tex
             guess, note = _kind(name, column, target, are_texts, is_fixed)
             if name not in counted:
                 notes.setdefault(note, []).append(name)
+            if guess["kind"] == "numeric" and pt.is_string(plain(column).type):
+                blanks.update(Profile(name, column).blanks)
         if keys.get("bandit") and name == "position" and column is not None:
             guess |= {"in_requests": 0} if pt.is_integer(column.type) else {}
         found.append({"name": entry.get("name"), **({} if "kind" in entry else guess), **entry})
@@ -94,9 +97,9 @@ def with_kinds(keys: Keys, names: Sequence[str], column_of: ColumnOf, *, are_tex
     if any("kind" not in one for one in entries) and (intercept := intercept_for(found)):
         found.append(intercept)
     if keys.get("pairs") == "auto":
-        binary = None if target is None else _binary(labels, label)
+        binary = None if target is None else binary_labels(labels, label.get("positive_if"))[0]
         keys = {**keys, "pairs": select_pairs(found, column_of, binary)}
-    return {**keys, "features": found}
+    return {**({"missing": [*sorted(blanks), *USUAL]} if blanks else {}), **keys, "features": found}
 
 
 class Guesses:
@@ -131,14 +134,6 @@ class Guesses:
         self.ids -= names
 
 
-def _binary(labels: Any, section: Keys) -> F64:
-    """Return a column of labels as 0 and 1, with NaN for invalid values."""
-    rows = InputRows(pa.record_batch({"label": labels}), np.empty(0, np.int64))
-    found = LabelSpec("label", section.get("positive_if")).extract(rows).astype(np.float64)
-    found[list(rows.rejections)] = np.nan
-    return found
-
-
 def _strings_in(setting: Any) -> Iterator[str]:
     """Yield the string values of a nested setting."""
     if isinstance(setting, str):
@@ -169,9 +164,10 @@ def _kind(name: str, column: Any, target: Any, are_texts: bool, is_fixed: bool) 
     guess = {key: one for key, one in feature.entry.items() if key in ("kind", "size", "separator")}
     if guess["kind"] == "numeric" and pt.is_string(profile.column.type):
         numbers = numbers_of(column)
-        if not are_texts or not np.isfinite(numbers.values[~numbers.missing]).all():
+        # A bad cell explains why a table stores numbers as strings.
+        if not are_texts and numbers.unreadable is None:
             is_fixed = True
-        elif (numbers.values % 1 > 0).any():
+        elif (np.modf(numbers.values)[0] % 1 > 0).any():
             return guess, ""
     if feature.reason.endswith(UNSURE) or (is_fixed and guess != typed):
         other = guess["kind"] if guess != typed else "categorical"

@@ -33,7 +33,7 @@ from trilith.worker.stream.delayed import Arrivals, is_labeled
 from trilith.worker.stream.negatives import sampled
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+    from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 
     import pyarrow as pa
 
@@ -118,6 +118,7 @@ class Prepared:
     updates: The batch's catalog updates, if it has any. Their attributes are in `seen`.
     arrivals: Set in a replay with delayed labels. `batch` then has the labeled examples, and `seen` has all.
     raw: In a closed loop, the records as they were read, before any were rejected or sampled.
+    notes: Warnings about how the labels were read.
     """
 
     records: MicroBatch
@@ -131,6 +132,7 @@ class Prepared:
     updates: CatalogUpdates | None = None
     arrivals: Arrivals | None = None
     raw: MicroBatch | None = None
+    notes: Collection[str] = ()
 
     def with_lookups(self, lookups: Mapping[str, Lookup]) -> Prepared:
         return replace(self, lookups=lookups)
@@ -173,7 +175,7 @@ class Prepared:
         keys = self.keys
         for rows, part in self.records.split_every(n):
             own = None if keys is None else keys.between(part.begin, part.end)
-            yield Prepared(part, self.batch.part(rows, part.spans), keys=own)
+            yield Prepared(part, self.batch.part(rows, part.spans), keys=own, notes=self.notes)
 
 
 def prepare(
@@ -256,7 +258,7 @@ def _prepared(
         records.columns, event_ts_us, records.spans, ingest_us=clock.now_us()
     )
     bad, batch, numbers = assembled.bad_rows, assembled.batch, assembled.numbers
-    described = None
+    described, notes = None, assembled.notes
     if bad and (rule := examples.update_rule) is not None:
         records, bad, described = _without_updates(records, event_ts_us, bad, rule, examples)
     if bad and is_counter is not None and not isinstance(examples.label, EventWeights):
@@ -299,7 +301,7 @@ def _prepared(
         if seen is not None and raw.ranks is not None:
             seen = seen._replace(batch=replace(seen.batch, ranks=raw.ranks_at(seen.places)))
     updates = None if described is None else described.updates
-    prepared = Prepared(good, batch, retimed, keys=keys, seen=seen, updates=updates)
+    prepared = Prepared(good, batch, retimed, keys=keys, seen=seen, updates=updates, notes=notes)
     return prepared if arrivals is None else _only_labeled(prepared, arrivals)
 
 

@@ -23,7 +23,7 @@ from trilith.model.features.pair_counts import PairCount
 from trilith.model.fids import IDENTITY_BITS, identity_of
 from trilith.model.flatten import Flat
 from trilith.model.floor import FLOOR
-from trilith.model.labels import LARGEST_LABEL, LabelSpec
+from trilith.model.labels import LARGEST_LABEL, USUAL_ENCODING, LabelSpec
 from trilith.model.loss import finite_predictions
 from trilith.model.missing import USUAL_MISSING
 from trilith.model.pipeline import Pipeline
@@ -59,6 +59,8 @@ class PlainRecords:
         self._values = [object()] * len(self._ids)
         self._numbers = [*enumerate(one.columns[0] for one in features.dense if one.columns)]
         self._label, self._loss, self._layout = label.column, label.loss, features.layout
+        encoding = engine.plan.examples.encodings.get(label.column, USUAL_ENCODING)
+        self._binary = (0, 1) if encoding == USUAL_ENCODING else ()  # these need no decoding
         self._shard, self._model = engine.shards[0], Pipeline.of(engine.plan.make_model())
         # Views of the dense variables, which are valid until finish().
         self._dense: Mapping[str, F32] = {}
@@ -132,7 +134,7 @@ class PlainRecords:
         label: Any = record.get(self._label)
         if type(label) not in _NUMBERS or not self._read(record):
             return None
-        if not (0 <= label <= LARGEST_LABEL if self._loss.of_numbers else label in (0, 1)):
+        if not (0 <= label <= LARGEST_LABEL if self._loss.of_numbers else label in self._binary):
             return None
         self._label_cell[0] = label
         steps = self._steps or self._begin()

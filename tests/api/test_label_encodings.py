@@ -1,0 +1,164 @@
+"""A label column has one encoding, and a value that contradicts it is never silently coerced."""
+
+import json
+import pickle
+
+import numpy as np
+import pyarrow as pa
+import pyarrow.csv
+import pytest
+from typer.testing import CliRunner
+
+import trilith
+from tests.e2e.jobs import write_job
+from trilith.cli.app import app
+from trilith.job import load_job
+from trilith.job.opening.source import NoSource
+from trilith.job.plan import TrainedModel
+from trilith.job.planner import resolve
+from trilith.ps.store.description import describe
+from trilith.tools.init.draft import draft_job
+from trilith.tools.init.drafter import Options
+
+pytestmark = [pytest.mark.system, pytest.mark.quick]
+
+ROWS = 200
+ITEMS = np.random.default_rng(0).integers(0, 4, ROWS)
+CLICKS = (np.random.default_rng(1).random(ROWS) < 0.2 + 0.2 * ITEMS).astype(int)
+
+
+def log(*values):
+    return {"item": ITEMS, "click": np.array(values)[CLICKS]}
+
+
+def model_of(kind="logistic", **keys):
+    return trilith.Model(kind, **{"label": "click", "features": ["item"], **keys})
+
+
+def warns(pattern):
+    return pytest.warns(trilith.DataWarning, match=pattern)
+
+
+@pytest.mark.parametrize(
+    ("values", "stray", "reason"),
+    [
+        ((0, 1), -1, "has -1, but its first records use 0/1"),
+        ((-1, 1), 0, "has 0, but its first records use -1/1"),
+        (("no", "yes"), "maybe", "has another value, but its first records use no/yes"),
+    ],
+)
+def test_a_later_contradiction_is_rejected_also_by_a_saved_model(values, stray, reason, tmp_path):
+    first = model_of().fit(log(*values))
+    first.save(tmp_path)
+    for model in (pickle.loads(pickle.dumps(first)), trilith.load(tmp_path), first):  # noqa: S301
+        with pytest.raises(trilith.RecordsError, match=reason):
+            model.learn_one({"item": 1}, stray)
+        with pytest.raises(trilith.UnusableDataError, match=reason):
+            model.partial_fit(log(stray, values[1]))
+        with warns(f"1 records were skipped.*{reason}"):
+            model.partial_fit({"item": [1] * 11, "click": [*values * 5, stray]})
+        assert model.metrics["examples"] == ROWS + 10
+
+
+def test_1_is_negative_beside_2_also_in_single_records():
+    with warns("2 is read as positive"):
+        model = model_of().fit(log(1, 2))
+    usual = model_of().fit(log(0, 1))
+    for label in (0, 0, 1):
+        model.learn_one({"item": 1}, label + 1)
+        usual.learn_one({"item": 1}, label)
+    assert model.predict_one({"item": 1}) == usual.predict_one({"item": 1})
+
+
+@pytest.mark.parametrize("values", [(-1, 1), ("no", "yes")])
+def test_single_records_decide_the_encoding_too(values):
+    model, usual = model_of(), model_of()
+    for label in (1, 1, 0, 1, 0):
+        model.learn_one({"item": label}, values[label])
+        usual.learn_one({"item": label}, label)
+    assert model.predict_one({"item": 0}) == pytest.approx(usual.predict_one({"item": 0}))
+    with pytest.raises(trilith.RecordsError, match="first records use"):
+        model.learn_one({"item": 0}, 0)
+
+
+def test_without_a_known_encoding_minus_one_is_reported():
+    model = model_of().fit({"item": [1, 2], "click": [1, 1]})
+    with warns("'click' has -1, which is read like 0"):
+        model.partial_fit({"item": [1, 2, 3], "click": [0, -1, 1]})
+    assert model.metrics["examples"] == 5
+
+
+@pytest.mark.parametrize(
+    "keys", [{}, {"bandit": {"item": "item"}}, {"kind": "deepfm", "label": ["click", "other"]}]
+)
+@pytest.mark.parametrize("rewards", [(-1, 0, 1), (-1, 0), (0.25, 0.5, 1.0), (1, 2, 3)], ids=str)
+def test_rewards_are_not_read_as_binary(rewards, keys):
+    data = {"item": ITEMS, "click": np.resize(rewards, ROWS), "other": CLICKS}
+    with pytest.raises(trilith.UnusableDataError, match=r"positive_if.*loss"):
+        model_of(**keys).fit(data)
+
+
+def test_init_makes_a_regression_of_three_rewards(tmp_path):
+    table = pa.table({"item": ITEMS, "click": np.resize([-1, 0, 1], ROWS)})
+    pyarrow.csv.write_csv(table, tmp_path / "a.csv")
+    assert draft_job(str(tmp_path / "a.csv"), Options()).sections["label"]["loss"] == "squared"
+
+
+@pytest.mark.parametrize("workers", [1, 2])
+def test_all_files_workers_and_runs_of_a_job_share_one_encoding(workers, tmp_path):
+    def trained():
+        result = CliRunner().invoke(app, ["train", str(job), "--json", str(tmp_path / "out")])
+        assert result.exit_code == 0, result.output
+        return json.loads((tmp_path / "out").read_text())
+
+    job = write_job(
+        tmp_path,
+        source={"format": "csv", "path": "*.csv"},
+        label={"column": "click"},
+        features=[{"name": "item", "kind": "categorical"}],
+        store={"url": "store"},
+        train={"workers": workers, "max_unusable": None},
+        admin="off",
+    )
+    reason, negatives = "label 'click' has 0, but", ROWS - CLICKS.sum()
+    pyarrow.csv.write_csv(pa.table(log(-1, 1)), tmp_path / "b.csv")
+    pyarrow.csv.write_csv(pa.table(log(0, 1)), tmp_path / "c.csv")
+    for files in (1, 2):
+        found = trained()
+        assert found["recipe"]["labels"]["summary"] == "click -1/1"
+        [(why, count)] = found["quarantined_by_reason"].items()
+        assert (why[: len(reason)], count) == (reason, files * negatives)
+        pyarrow.csv.write_csv(pa.table(log(0, 1))[::-1], tmp_path / "a.csv")
+
+
+@pytest.mark.parametrize(("cell", "every", "skipped"), [("#DIV/0!", ROWS, 1), ("?", 3, 0)])
+def test_bad_cells_leave_amounts_numeric_as_in_init(cell, every, skipped, tmp_path, recwarn):
+    amounts = np.random.default_rng(2).uniform(5, 500, ROWS).round(2).astype(str)
+    amounts[::every] = cell
+    table, file = pa.table(log(0, 1) | {"basket": amounts}), str(tmp_path / "a.csv")
+    pyarrow.csv.write_csv(table, file)
+    draft = draft_job(file, Options())
+    assert {each.entry["name"]: each.entry["kind"] for each in draft.features}[
+        "basket"
+    ] == "numeric"
+    for data in (table, file):
+        model = model_of(features=None).fit(data)
+        assert model.settings["features"][1] == {"name": "basket", "kind": "numeric"}
+        assert model.settings.get("missing") == draft.sections.get("missing")
+        assert model.metrics["examples"] == ROWS - skipped
+    assert ["is not a number" in str(each.message) for each in recwarn] == [True] * skipped
+
+
+def test_a_closed_loop_accepts_the_joiners_0_after_training_on_minus_one(tmp_path):
+    pyarrow.csv.write_csv(pa.table(log(-1, 1)), tmp_path / "a.csv")
+    keys = {"label": {"column": "click"}, "features": [{"name": "item", "kind": "categorical"}]}
+    first = resolve(
+        load_job(write_job(tmp_path, source={"format": "csv", "path": "a.csv"}, **keys))
+    )
+    job = load_job(write_job(tmp_path, join={"labels": {"click": {"window": "1s"}}}, **keys))
+    loop = resolve(job, source=NoSource()).fitted(TrainedModel(describe(first.shards)))
+    records, times = pa.record_batch({"item": [1], "click": [0]}), np.zeros(1, np.int64)
+    assert [len(plan.examples.assemble(records, times).bad_rows) for plan in (first, loop)] == [
+        1,
+        0,
+    ]
