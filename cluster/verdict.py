@@ -31,6 +31,11 @@ _LEAST_REQUESTS = 100
 # The order of the rows explains this share of the variance of labels that are sorted, or come in blocks.
 _SORTED, _IN_BLOCKS = 0.95, 0.5
 _OFTEN_SHRUNK = 0.1  # a healthy model may lose to the base rate at its start
+_OFTEN_REPEATED = 0.25  # a deep model can overfit within a fraction of its second pass
+OVERFITTED = (
+    "it trained on the same rows again, and no held-out rows checked these passes; use `passes` with "
+    "early stopping on enough new rows, or test the model on new rows"
+)
 _COPIES = (
     "many rows repeat rows that the model has already trained on; remove the copies, and use "
     "`passes` for epochs or `weight` for oversampling"
@@ -141,6 +146,10 @@ def _of_model(metrics: ProgressiveMetrics) -> Verdict:
     """Assess model quality. A good model must beat the base-rate baseline and each popularity baseline."""
     if cause := unreliable(metrics):
         return Verdict(False, f"THE METRICS ARE UNRELIABLE: {cause}.")
+    if metrics.unchecked > _OFTEN_REPEATED * metrics.totals().examples:
+        first = _of_predictions(metrics)
+        text = f"The model may be overfitted: {OVERFITTED}. In the first pass: {first.text}"
+        return Verdict(False if first.good is False else None, text)
     if metrics.retrieval is None:
         return _of_predictions(metrics)
     found = _of_recommendations(metrics.retrieval)

@@ -25,7 +25,7 @@ from trilith.ps.client import RoutingClient
 from trilith.ps.store.retired import expanded
 from trilith.ps.stream import oldest
 from trilith.worker.ledger import Ledger
-from trilith.worker.metrics.heads import new_metrics
+from trilith.worker.metrics.heads import metrics_by_label, new_metrics
 from trilith.worker.step import spans_of
 
 if TYPE_CHECKING:
@@ -101,6 +101,8 @@ class AssignedStream:
         else:
             self.ledger.begin_at(known)
         self._frozen = frozen
+        # Whether the current pass repeats examples without a check on held-out records.
+        self.is_unchecked = False
         self._passes = [*range(passes), *([LABELS] if delays_labels else [])]
         # Whether all shards have applied every push since take_up().
         self._is_settled = False
@@ -179,7 +181,11 @@ class AssignedStream:
                 first = self._doubts.pop(spans, None)
                 # Keep the first prediction: only it was made before any training on the batch.
                 learned = learned if first is None else first.learned
-            self.ledger.account(*_uncounted(prepared, learned, self.ledger.positions))
+            trained = self.ledger.account(*_uncounted(prepared, learned, self.ledger.positions))
+            if self.is_unchecked:
+                metrics = self.ledger.metrics
+                for own in metrics_by_label(metrics).values() or [metrics]:
+                    own.unchecked += trained
             self.event_ts_us = max(self.event_ts_us, int(prepared.batch.event_ts_us.max(initial=0)))
             self.batches += 1
             for span in spans:

@@ -171,6 +171,7 @@ class BatchLoop:
         for number, batches in passes:
             # Validate on the first pass only. Later passes would inflate the metrics.
             stream.ledger.validating = number == 0
+            stream.is_unchecked = number > 0 and not until
             learner = self.learners.make_learner(client, own, alignment)
             try:
                 ready = self.learners.readied(batches, learner)

@@ -2,6 +2,7 @@
 
 import threading
 from collections import Counter
+from copy import deepcopy
 from unittest.mock import patch
 
 import numpy as np
@@ -13,6 +14,7 @@ import yaml
 from trilith import Model
 from trilith.base.clock import SystemClock
 from trilith.cluster.fleet.local.run import LocalRun
+from trilith.cluster.verdict import verdict_on
 from trilith.job import load_job
 from trilith.job.planner import resolve
 from trilith.model.features.pair_counts import PairCounts
@@ -96,6 +98,42 @@ def test_a_tiny_table_keeps_all_passes():
     metrics = model(passes=4).fit(clicks(400)).metrics
     assert metrics["examples"] == 1_600
     assert metrics["passes"] == {"made": 4, "reason": "too few new records to stop early"}
+
+
+def learnable(rows=2_000, first=0):
+    table = clicks(rows, first)
+    table = table.set_column(1, "item", [table["item"].to_numpy() % 4])
+    return table.set_column(2, "y", [table["item"].to_numpy() % 2])
+
+
+@pytest.mark.parametrize("keys", [{}, {"loss": "squared"}, {"passes": 3}])
+def test_a_repeated_table_suspends_the_verdict_until_new_rows_test_the_model(keys):
+    trained = model(**keys).fit(learnable())
+    assert trained.metrics["verdict_good"]
+    trained = deepcopy(trained.partial_fit(learnable().take(np.arange(2_000)[::-1])))
+    assert trained.metrics["verdict_good"] is None
+    assert trained.metrics["verdict"].startswith("The model may be overfitted")
+    assert trained.partial_fit(learnable(20, ROWS)).metrics["verdict_good"] is None
+    assert trained.partial_fit(learnable(2_000, ROWS)).metrics["verdict_good"]
+
+
+def test_no_label_is_called_better_after_unchecked_passes():
+    table = learnable(400).append_column("z", learnable(400)["y"])
+    trained = Model("deepfm", label=["y", "z"], features=FEATURES, passes=2).fit(table)
+    verdicts = [label["verdict"] for label in trained.metrics["labels"].values()]
+    assert [text.startswith("The model may be overfitted") for text in verdicts] == [True, True]
+
+
+@pytest.mark.parametrize("stops_early", [True, False])
+def test_the_verdict_of_a_job_reports_the_unchecked_passes_of_all_workers(tmp_path, stops_early):
+    train = {"passes": 2, "early_stopping": stops_early, "workers": 2, "active_workers": "all"}
+    run(tmp_path, train=train, store={"url": "store"})
+    with LocalRun(
+        resolve(load_job(tmp_path / "job.yaml")), clock=SystemClock(), serve=False
+    ) as local:
+        local.run(threading.Event())
+        assert local.metrics.unchecked == (0 if stops_early else ROWS)
+        assert ("overfitted" in verdict_on(local.metrics).text) != stops_early
 
 
 @pytest.mark.parametrize("train", [{}, {"workers": 2, "active_workers": "all", "shards": 2}])

@@ -34,6 +34,8 @@ if TYPE_CHECKING:
 
 _FIRST = np.zeros(1, np.int64)
 _VERSION = 2
+# New examples measure the model after its extra passes. Each one makes up for this many unchecked examples.
+_CHECKED_PER_EXAMPLE = 10
 
 
 class ProgressiveMetrics:
@@ -44,6 +46,7 @@ class ProgressiveMetrics:
     absolute and Poisson errors instead. `retrieval` has the top-k metrics of a job that recommends.
     `served` counts the examples that were scored as served, and `shrunk` those that the floor changed.
     `earnings` has the clicks and shown items of a closed loop. `running` and `repeats` detect inflated metrics.
+    `unchecked` counts the examples of recent extra passes without early stopping, whose effect is not measured.
     """
 
     def __init__(self, spec: MetricsSpec | None = None) -> None:
@@ -51,7 +54,7 @@ class ProgressiveMetrics:
         self.clear()
 
     def clear(self) -> None:
-        self.invalid = self.served = self.shrunk = 0
+        self.invalid = self.served = self.shrunk = self.unchecked = 0
         self.running, self.repeats = RunningRate(), Repeats()
         self._at_training: EventTimeWindows | None = None
         self._total: Any = (
@@ -159,6 +162,7 @@ class ProgressiveMetrics:
             names, codes = encode(groups[name])
             encoded[name] = names, codes if everything else codes[good]
         self._total.add(logits, positive, weights=units)
+        self.unchecked = max(0, self.unchecked - _CHECKED_PER_EXAMPLE * len(logits))
         slates = (np.arange(len(good)) if records is None else records)[good]
         counts = np.ones(len(slates), np.float32) if weights is None else weights[good]
         self.running.add(probabilities[good], positive, counts, slates, not self.spec.of_numbers)
@@ -312,6 +316,7 @@ class ProgressiveMetrics:
         self.invalid += other.invalid
         self.served += other.served
         self.shrunk += other.shrunk
+        self.unchecked += other.unchecked
         self.running.merge(other.running)
         self.repeats.merge(other.repeats)
         if other._at_training is not None and (own := self._windows_at_training()) is not None:
@@ -350,6 +355,7 @@ class ProgressiveMetrics:
             **({} if self.earnings is None else self.earnings.to_dict()),
             **({"served": self.served} if self.served else {}),
             **({"shrunk": self.shrunk} if self.shrunk else {}),
+            **({"unchecked": self.unchecked} if self.unchecked else {}),
             **({} if self._at_training is None else {"at_training": self._at_training.to_dict()}),
         }
 
@@ -400,6 +406,7 @@ class ProgressiveMetrics:
         else:
             self._total.load(state["total"])
             self.served, self.shrunk = int(state.get("served", 0)), int(state.get("shrunk", 0))
+            self.unchecked = int(state.get("unchecked", 0))
             self.running = RunningRate(state.get("running"))
             self.repeats = Repeats(state.get("repeats"))
         if self._windows is not None:
