@@ -54,7 +54,8 @@ def add_label_counts(table: Table, fids: U64, updates: F32, now_s: int) -> None:
 
     rows, limit = table.rows, cast("LabelCounts", table.spec.rule).max_rows
     rows.advance_clock(now_s)
-    given = as_fids(fids), for_kernel(updates).reshape(-1), limit, rows.clock_s
+    taken = rows.accepted(fids)
+    given = as_fids(fids[taken]), for_kernel(updates[taken]).reshape(-1), limit, rows.clock_s
     removed = rows.room_for_removals(3 * fids.size)
     add_counts(rows.arrays, rows.layout, rows.policies, rows.epoch, *given, removed)
 

@@ -26,7 +26,8 @@ class MemoryBudget:
         self.limit_bytes, self._evicts = limit_bytes, evicts
         self._row_bytes = {table: row_bytes(table.spec) for table in tables}
         self._most_rows: dict[Table, int] = {}
-        self._evicting = [table.rows for table in self._row_bytes if self._may_evict(table)]
+        capped = [table for table in self._row_bytes if isinstance(table.spec.rule, LabelCounts)]
+        self._evicting = [t.rows for t in self._row_bytes if t in capped or self._may_evict(t)]
 
     @property
     def fill(self) -> float:
@@ -60,6 +61,5 @@ class MemoryBudget:
                 table.rows.evict(len(table) - most)
 
     def _may_evict(self, table: Table) -> bool:
-        # Pair counts are a cache, and deduplication, whose table is not served, needs the newest events.
-        is_cache = isinstance(table.spec.rule, LabelCounts) or not table.spec.is_served
-        return self._evicts or is_cache or table.spec.on_full == "evict"
+        # Deduplication, whose table is not served, needs the newest events.
+        return self._evicts or not table.spec.is_served or table.spec.on_full == "evict"

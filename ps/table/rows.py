@@ -227,8 +227,14 @@ class TableRows:
         meta = self.arrays.meta
         rows = rows[meta[rows * at.stride + at.epoch_at] != layout.FREE_EPOCH]
         stamps, seen_s = (meta[rows * at.stride + word] for word in (at.epoch_at, at.last_seen_at))
+        held: Any = stamps
+        if not stamps.all():  # a checkpoint has no stamps, so its rows with the least data go first
+            words = self.arrays.words[: self.used * at.stride].reshape(-1, at.stride)[rows]
+            state, own = words[:, at.state_at :][:, : at.state_width], words[:, at.weights_at :]
+            if not at.state_width or (held := self.spec.optimizer.evidence(state)) is None:
+                held = np.abs(own[:, : at.width]).view(np.uint32).sum(axis=1)  # sums logarithms
         # The sort is stable, so that all CPUs choose the same rows.
-        oldest = np.lexsort((stamps, seen_s))[:count]
+        oldest = np.lexsort((held, stamps, seen_s))[:count]
         counters[index.EVICTED] += self.remove(self.arrays.keys[rows[oldest] * (at.stride // 2)])
 
     def most_removals(self, missing: Int) -> int:

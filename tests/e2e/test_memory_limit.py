@@ -3,6 +3,7 @@
 import re
 from urllib.request import urlopen
 
+import numpy as np
 import pytest
 from typer.testing import CliRunner
 
@@ -138,3 +139,26 @@ def test_a_full_recommender_keeps_recommending(on_full):
     assert 1 <= model._engine("shards").shards[0].budget.fill <= 1.1
     for user in ("u0", "u399"):
         assert len(model.recommend({"user": user}, k=5).items) == 5
+
+
+@pytest.mark.parametrize("is_single", [False, True])
+def test_the_default_model_keeps_the_pair_counts_of_the_ids_that_it_keeps(is_single):
+    def visits(first):
+        item = np.arange(first, first + 10_000) % 10 + first
+        click = np.random.default_rng(first).random(10_000) < np.where(item % 2, 0.8, 0.1)
+        return {"visitor": np.arange(first, first + 10_000), "item": item, "click": click}
+
+    features = dict.fromkeys(["visitor", "item"], "categorical")
+    model = trilith.Model(label="click", features=features, memory="100KiB")
+    with pytest.warns(trilith.DataWarning, match="reached its memory limit"):
+        model.fit(visits(0))
+    pairs = model._engine("shards").shards[0].table("@pairs")
+    kept, new, old = pairs.export().fids, visits(10_000), {"visitor": [-1] * 10, "item": range(10)}
+    before = model.predict(old)
+    if is_single:
+        for values in zip(*(column.tolist() for column in new.values()), strict=True):
+            model.learn_one(dict(zip(new, values, strict=True)))
+    else:
+        model.partial_fit(new)
+    assert pairs.export().fids.tolist() == kept.tolist()
+    assert model.predict(old) == pytest.approx(before, abs=0.05)

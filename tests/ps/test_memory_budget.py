@@ -9,9 +9,10 @@ import pytest
 from tests.ps.fids import fids_of, gradients
 from trilith.ps.merge_rules import Overwrite
 from trilith.ps.messages import Push, StateUpdate
-from trilith.ps.optimizers import Sgd
+from trilith.ps.optimizers import AdaGrad, Sgd
 from trilith.ps.server.concurrent_shard import ConcurrentShard, ShardServerLimits
 from trilith.ps.shard import Shard, ShardSpec
+from trilith.ps.state.label_counts import LabelCounts
 from trilith.ps.state.tables import state_table
 from trilith.ps.stream import Span
 from trilith.ps.table import SlotPolicy, TableSpec, memory
@@ -127,6 +128,42 @@ def test_eviction_keeps_the_ids_in_use_if_all_event_times_are_equal(spec):
     assert (table.pull(HOT) == 30).all()
     train_in_one_second(sealed, seal_every=7)
     assert sealed.digest() == shard.digest()
+
+
+def push_counts(shard, step, fids):
+    update = StateUpdate(fids, np.ones((len(fids), 3), np.float32))
+    shard.push(Push((Span("p", step, step + 1),), 10**6, state={"@pairs": update}))
+
+
+@pytest.mark.parametrize("is_limited", [False, True])
+def test_pair_counts_keep_the_ids_in_use_at_max_rows_and_the_old_ids_at_the_limit(is_limited):
+    pairs = state_table("@pairs", 3, LabelCounts(2_000 if is_limited else 1_000), {})
+    limit = 1_000 * memory.row_bytes(pairs) if is_limited else None
+    shard = Shard(ShardSpec("m", (pairs,), memory_bytes=limit))
+    for step in range(600):
+        if step % 20 == 0 and (step == 0 or not is_limited):
+            push_counts(shard, step, np.append(HOT, HOT + np.uint64(10 * step + 10)))
+        else:
+            push_counts(shard, step, HOT + np.uint64(10 * step + 10))
+    assert len(shard.table("@pairs")) == 1_000
+    assert (shard.table("@pairs").pull(HOT) == (1 if is_limited else 30)).all()
+
+
+@pytest.mark.parametrize("optimizer", [Sgd(learning_rate=1.0), AdaGrad()])
+def test_a_restored_table_keeps_its_most_trained_ids_among_equal_times(optimizer):
+    rows = TableSpec("rows", 1, optimizer)
+    spec = ShardSpec("m", (rows,), memory_bytes=1_000 * memory.row_bytes(rows), evicts=True)
+    saved, shard, standby = Shard(spec), Shard(spec), Shard(spec)
+    trained = train_in_one_second(saved).pull(HOT)
+    saved.seal(0)
+    shard.apply(saved.export(0))
+    standby.apply(saved.export(0))
+    for step in range(600, 660):
+        fids = HOT + np.uint64(10 * step + 10)
+        shard.push(Push((Span("p", step, step + 1),), 10**6, rows={"rows": gradients(fids)}))
+    assert (shard.table("rows").pull(HOT) == trained).all()
+    standby.apply(shard.seal(0))
+    assert standby.digest() == shard.digest()
 
 
 def test_changes_are_tracked_when_the_stamps_of_rows_run_out():

@@ -108,9 +108,10 @@ class PlainPairs:
                 self._rows.advance_clock(now_s)
                 self._now_s = now_s
         amounts = self._positive if label else self._negative
-        self._count(
-            self._rows.epoch, self._keys, amounts, self._max_rows, self._now_s, self._removed
-        )
+        rows, keys = self._rows, self._keys
+        if rows.is_closed:  # all keys get the same amounts
+            keys = keys[rows.accepted(keys)]
+        self._count(rows.epoch, keys, amounts, self._max_rows, self._now_s, self._removed)
         self._pending.append((self._numbers.tobytes(), self._core_logit, label))
         if len(self._pending) == self._until_step:
             self.flush()
