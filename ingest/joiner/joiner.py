@@ -40,6 +40,7 @@ from trilith.ingest.joiner.spec import PLANNED, REPORT, UNUSED
 from trilith.ingest.joiner.written_keys import WrittenKeys
 from trilith.ingest.kernels.joining import NEVER
 from trilith.model.arrow import nulls
+from trilith.model.numbers import numbers_of
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -263,7 +264,10 @@ class Joiner:
             rows = np.flatnonzero(usable & ~nulls(records[PLANNED]) & ~self._is_too_late(shown_us))
             usable[rows] = False
             self.counts.candidates += len(rows)
-            if len(rows := rows[self._held.unseen(keys[rows], shown_us[rows], self._ended_us)]):
+            # If a request lists an item twice, the candidate in its slate counts.
+            rows = rows[np.argsort(numbers_of(records[PLANNED]).values[rows] < 0, kind="stable")]
+            unseen = self._held.unseen(keys[rows], shown_us[rows], self._ended_us)
+            if len(rows := np.sort(rows[unseen])):
                 held, _, places = self._store(records, keys, shown_us, rows, is_held=True)
                 reported = self._held.impressions(self._held.hold(held, places))
         if not usable.all():
@@ -278,7 +282,7 @@ class Joiner:
         own = in_part(reports.keys, self._part, self._parts)
         self.counts.reports += int(np.count_nonzero(own & usable & is_request(reports.keys)))
         self.counts.unusable_actions += int(np.count_nonzero(own & ~usable))
-        return reports.where(own & usable)
+        return self._held.placed(reports.where(own & usable))
 
     def _show(
         self, records: pa.RecordBatch, keys: U64, shown_us: I64

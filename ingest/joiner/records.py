@@ -150,7 +150,8 @@ def unused_in(records: pa.RecordBatch, latest_us: int) -> tuple[NewActions, Bool
 def reports_in(records: pa.RecordBatch, latest_us: int) -> tuple[NewActions, Bool] | None:
     """Extract clients' reports of shown items, with a mask of the valid ones. None if absent.
 
-    A report yields one action for its request (see request_keys), and one per item, whose value is its position.
+    The reports are in time order. Each yields an action for its request (see request_keys), whose value is the
+    length of its list, and then one per item, whose value is its index in that list.
     """
     rows = _rows_with(records, REPORT)
     if not len(rows):
@@ -164,14 +165,15 @@ def reports_in(records: pa.RecordBatch, latest_us: int) -> tuple[NewActions, Boo
     if usable.any():
         lists = lists_of(column)
         items, offsets = lists.values, lists.offsets
-        owners = np.repeat(of, np.diff(offsets))
+        owners = np.repeat(of, positions := np.diff(offsets))
         at = np.flatnonzero(usable[owners] & ~nulls(items))
         owners = owners[at]
         listed = {REQUEST: take(records[REQUEST], owners), ITEM: take(items, at)}
         keys = np.concatenate([keys, keys_of(pa.RecordBatch.from_pydict(listed))[0]])
         of, positions = np.append(of, owners), np.append(positions, at - offsets[owners])
-    labels = np.full(len(of), REPORTED, np.uint8)
-    return NewActions(keys, labels, positions, times_us[of]), usable[of]
+    order = np.lexsort((of, times_us[of]))
+    of, labels = of[order], np.full(len(of), REPORTED, np.uint8)
+    return NewActions(keys[order], labels, positions[order].astype(float), times_us[of]), usable[of]
 
 
 def _rows_with(records: pa.RecordBatch, action: str) -> I64:

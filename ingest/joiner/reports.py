@@ -32,8 +32,8 @@ class HeldCandidates:
     """A join of candidates with clients' reports. Not thread-safe.
 
     The table has an entry for each candidate or reported item, and one for each request (request_keys).
-    `reported` is 0, or the reported position plus 1. WRITTEN marks a report that was counted as unmatched,
-    but still waits for its candidate.
+    `reported` is 0, or the reported position plus 1. A request's position is the first one after its reports.
+    WRITTEN marks a report that was counted as unmatched, but still waits for its candidate.
     """
 
     def __init__(
@@ -76,14 +76,36 @@ class HeldCandidates:
         table.set_due(entries, candidates.shown_us[rows] + self._spec.close_us)
         return keys[new[table.reported[entries] > 0]]
 
+    def placed(self, reports: NewActions) -> NewActions:
+        """Return the result of reports_in() with positions, which continue after a request's earlier reports."""
+        table = self._table
+        entries, values = table.find(reports.keys), reports.values.copy()
+        bounds = np.append(np.flatnonzero(is_request(reports.keys)), len(entries))
+        requests = entries[bounds[:-1]]
+        _, of, counts = np.unique(requests, return_inverse=True, return_counts=True)
+        known: dict[np.int32, float] = {}
+        for at in np.flatnonzero((table.reported[requests] > 0) | (counts[of] > 1)):
+            own, indices = (part[bounds[at] : bounds[at + 1]] for part in (entries, values))
+            end, *found = (known.setdefault(entry, table.reported[entry] - 1.0) for entry in own)
+            new = indices[1:][np.less(found, 0)]
+            # A list with an item at its known position is the whole list. So is one whose nulls skip that far.
+            if len(new) and new[0] < end and not (indices[1:] == found).any():
+                indices += end if len(new) == len(found) else end - new[0]
+            for entry, position in zip(own, indices, strict=True):
+                known[entry] = position if known[entry] < 0 else known[entry]
+            known[own[0]] = max(end, indices[0])
+        return reports._replace(values=values)
+
     def report(self, reports: NewActions) -> U64:
         """Record reported items, and return the keys of those that are held. An item's first report counts."""
         table = self._table
         entries = table.find(reports.keys)
         first = np.unique(table.serial[entries], return_index=True)[1]
         first = first[table.reported[entries[first]] == 0]
+        whole, reported = is_request(reports.keys), reports.values.astype(np.uint32) + 1
+        np.maximum.at(table.reported, entries[whole], reported[whole])
         entries = entries[first]
-        table.reported[entries] = reports.values[first] + 1
+        table.reported[entries] = np.maximum(table.reported[entries], reported[first])
         alone = (table.shown_us[entries] == NOT_SHOWN) | (table.phase[entries] == ENDED)
         table.shown_us[entries[alone]], table.phase[entries[alone]] = NOT_SHOWN, WAITING
         table.set_due(entries[alone], reports.times_us[first[alone]] + _UNMATCHED_US)

@@ -122,8 +122,8 @@ def test_a_report_needs_a_request_a_time_and_a_list_and_skips_null_items():
         "action": ["shown_items"] * 5,
     }
     found, usable = reports_in(pa.record_batch(records), 9)
-    assert usable.tolist() == [1, 0, 0, 0, 1, 1, 1, 1]
-    assert (found.values[5:].tolist(), found.times_us[5:].tolist()) == ([0, 0, 2], [1, 2, 2])
+    assert usable.tolist() == [0, 1, 1, 0, 0, 1, 1, 1]
+    assert (found.values[5:].tolist(), found.times_us[5:].tolist()) == ([3, 0, 2], [2, 2, 2])
 
 
 def test_an_update_gets_its_own_time_or_else_that_of_its_arrival():

@@ -67,6 +67,55 @@ def test_only_reported_items_are_written_and_a_moved_one_loses_its_propensity():
     assert joiner.counts == JoinCounts(impressions=5, examples=5, candidates=5, reports=2)
 
 
+@pytest.mark.parametrize("how", ["steps", "restarts", "one reversed step"])
+@pytest.mark.parametrize(
+    ("lists", "positions"),
+    [
+        ([[0, 1], [2, 3], [4]], [0, 1, 2, 3, 4]),
+        ([[0, 1], [2, 3], [0, 1], [2, 3], [4]], [0, 1, 2, 3, 4]),
+        ([[0, 1], [2, 3], [0, 1, 2, 3, 4]], [0, 1, 2, 3, 4]),
+        ([[0, 1], [1, 2], [1, 2, 3]], [0, 1, 2, 3]),
+        ([[0, None], [1, 7], [None, 2]], [0, 2, 5]),
+        ([[0, 1], [None, None, 2, 3]], [0, 1, 2, 3]),
+        ([[0, None, 1], [0, 2, 1], [3]], [0, 2, 1, 3]),
+        ([[], [0], [], [1]], [0, 1]),
+    ],
+)
+def test_a_further_report_continues_after_the_earlier_ones(tmp_path, how, lists, positions):
+    steps = [
+        [report("a", items, 6 + at), report("b", [1, 0], 6 + at)] for at, items in enumerate(lists)
+    ]
+    if how == "one reversed step":
+        steps = [[row for rows in reversed(steps) for row in rows]]
+    joiner, found = Joiner(AT_ONCE), []
+    for rows in [candidates("a") + candidates("b"), *steps]:
+        is_restarted = how == "restarts"
+        joined = (
+            restarted_step(tmp_path, AT_ONCE, rows, 0)[0] if is_restarted else step(joiner, rows)
+        )
+        found += written(joined, "request_id", "item", "position")
+    assert sorted(found) == [
+        *(("a", *pair) for pair in enumerate(positions)),
+        ("b", 0, 1),
+        ("b", 1, 0),
+    ]
+
+
+def test_a_whole_list_follows_a_report_that_was_saved_without_its_length():
+    joiner = Joiner(AT_ONCE)
+    saved = step(Joiner(AT_ONCE), [report("a", [0, 1])]).acted
+    joiner.restore_acted(saved._replace(values=np.array([0.0, 0.0, 1.0])))
+    step(joiner, candidates("a"))
+    found = written(step(joiner, [report("a", [0, 1, 2])]), "item", "position", "propensity")
+    assert found == [(2, 2, 0.5)]
+
+
+def test_an_item_listed_twice_keeps_the_propensity_of_the_candidate_in_the_slate():
+    unchosen = record("a", item=0, position_before_report=-1, propensity=None)
+    joined = step(Joiner(AT_ONCE), [unchosen, *candidates("a"), report("a", [0])])
+    assert written(joined, "item", "propensity") == [(0, 0.5)]
+
+
 @pytest.mark.parametrize(
     ("early", "late", "counts"),
     [
