@@ -120,6 +120,7 @@ def feature_spec(
                 if (value := getattr(section, "in_requests", None)) is not None
             },
             recommended=_recommended(job, features.values(), errors),
+            item=_item(job, features.values()),
             drawn=drawn_items(job),
             selection=selection_rules(job, errors),
         )
@@ -158,6 +159,15 @@ def _with_default_pooling(
         return replace(history, pooling="mean")
     logger.warning("%s", unstable_sum_warning(history.name))
     return history
+
+
+def _item(job: LoadedJob, features: Collection[Feature]) -> str | None:
+    """Return the name of the feature that identifies a request's candidates, or None if it is not known."""
+    serve, bandit = job.settings.serve, job.settings.bandit
+    ids = {feature.name: feature.columns[0] for feature in features if feature.reads == "id"}
+    named = (ids.get(section.item) for section in (bandit, serve.recommend) if section)
+    columns = (serve.impressions and serve.impressions.item, *named, "item", "item_id")
+    return next((name for column in columns for name in ids if ids[name] == column), None)
 
 
 def _recommended(

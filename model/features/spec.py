@@ -74,6 +74,8 @@ class FeatureSpec:
     is_tallied: bool = False
     # The feature whose IDs servers recommend, if any.
     recommended: str | None = None
+    # The feature that identifies a request's candidates, if it is known. A slate has each of its IDs once.
+    item: str | None = None
     # If negatives are drawn among those items, the settings `per_record` and `pool` of negatives.draw.
     drawn: tuple[int, int] | None = None
     # The columns that identify a record's slate; the first with a value counts. Empty: each record is a slate.

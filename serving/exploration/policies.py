@@ -22,7 +22,7 @@ from trilith.serving.exploration.kernels.slates import (
 )
 
 if TYPE_CHECKING:
-    from trilith.base.arrays import F64, I64, Bool
+    from trilith.base.arrays import F64, I64, U64, Bool
 
 # The settings of the default policy; see Optimistic.
 DEVIATIONS, TEMPERATURE, GREEDY_SHARE, UNIFORM_SHARE = 0.85, 0.07, 0.05, 0.005
@@ -117,11 +117,12 @@ class Explore:
 
 
 class SlateRequest(NamedTuple):
-    """A request's settings for choose()."""
+    """A request's settings for choose(). `items` has each candidate's item as a feature ID, if that is known."""
 
     explore: Explore
     request_id: str
     random_share: float | None = None
+    items: U64 | None = None
 
 
 @dataclass(frozen=True, slots=True)

@@ -19,6 +19,7 @@ from trilith.model.computed import SUBJECT as COMPUTED
 from trilith.model.errors import ModelError
 from trilith.model.explanation import explain
 from trilith.model.features.enricher import Examples
+from trilith.model.fids import IDENTITY_MASK, MISSING_IDENTITY
 from trilith.model.heads import OneHead
 from trilith.model.lookup import LookupBuilder
 from trilith.model.loss import Loss, finite_predictions
@@ -105,6 +106,7 @@ class Predictor:
         self.depends_on_slate = spec.statistics is not None and spec.statistics.depend_on_slate
         keys = {name for one in spec.enrichers for name in one.key_features}
         self._key_fields = {f.name: at for at, f in enumerate(spec.layout.fields) if f.name in keys}
+        self._item = None if spec.item is None else spec.layout.field_names.index(spec.item)
 
     @cached_property
     def has_own_uncertainty(self) -> bool:
@@ -126,6 +128,9 @@ class Predictor:
         model's output is not finite.
         """
         batch = self.batch_of(query)
+        item = None if self._item is None else self.spec.with_fids[self._item]
+        if wanted and item and item.columns[0] not in query.context.schema.names:
+            wanted = wanted._replace(items=batch.columns[item.name].fids)
         return self.with_known(self.predict_batch(batch, wanted), batch)
 
     def explore(self, query: Query, explore: Explore, request_id: str) -> Prediction:
@@ -243,6 +248,8 @@ class Predictor:
         self, features: RequestFeatures, wanted: SlateRequest | None = None
     ) -> Prediction:
         """Score the candidates of a request parsed by the fast path. See predict()."""
+        if wanted and self._item is not None and len(items := features.ids(self._item)) > 1:
+            wanted = wanted._replace(items=items)
         if not self._is_flat:
             batch = self.completed(features.batch(self.spec.layout))
             return self.with_known(self.predict_batch(batch, wanted), batch)
@@ -375,7 +382,7 @@ class Predictor:
 
 def choose_slate(wanted: SlateRequest, scores: F32, own: F64 | None, *, are_logits: bool) -> Slate:
     """Choose a slate by logits, or else by predictions. Raises BadRequestError if the policy needs `own`."""
-    explore, request_id, share = wanted
+    explore, request_id, share, items = wanted
     if explore.policy.needs_deviations and not are_logits:
         raise BadRequestError(
             "this policy needs a model that predicts a single probability; explore with "
@@ -387,6 +394,14 @@ def choose_slate(wanted: SlateRequest, scores: F32, own: F64 | None, *, are_logi
             "file, or explore with epsilon_greedy"
         )
     own = np.zeros(len(scores)) if own is None else own
+    if items is not None and len({*items.tolist()}) < len(items):
+        # Only an item's most promising candidate competes, so its propensity is also that of the item.
+        order = np.argsort(-scores - own * explore.policy.needs_deviations, kind="stable")
+        is_kept = items[order] & np.uint64(IDENTITY_MASK) == MISSING_IDENTITY
+        is_kept[np.unique(items[order], return_index=True)[1]] = True
+        kept, wanted = np.sort(order[is_kept]), wanted._replace(items=None)
+        slate = choose_slate(wanted, scores[kept], own[kept], are_logits=are_logits)
+        return replace(slate, candidates=kept[slate.candidates])
     return choose(explore, scores.astype(np.float64), own, request_id, share, are_logits=are_logits)
 
 

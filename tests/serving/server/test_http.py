@@ -15,7 +15,16 @@ from openapi_spec_validator import validate
 
 from tests.certificates import Authority
 from tests.conditions import until
-from tests.serving.world import CONTEXT, DEADLINE_S, NOW_US, TWO, block, make_world
+from tests.serving.world import (
+    CONTEXT,
+    DEADLINE_S,
+    NOW_US,
+    SPEC,
+    TWO,
+    block,
+    make_model,
+    make_world,
+)
 from tests.web import Web, number_formats
 from trilith.base.clock import SystemClock
 from trilith.base.rpc.http_server import HttpServer
@@ -25,6 +34,7 @@ from trilith.serving.client import PredictClient
 from trilith.serving.config import ServingConfig
 from trilith.serving.errors import BusyError, ConfigError, RequestRefusedError, ServerStartError
 from trilith.serving.exploration.policies import EpsilonGreedy, Explore
+from trilith.serving.predict.predictor import Predictor
 from trilith.serving.starting import http_url
 
 pytestmark = pytest.mark.system
@@ -348,3 +358,19 @@ def test_a_port_that_is_taken_is_named(world) -> None:
         with pytest.raises(ServerStartError, match=r"HTTP address .* in use"):
             second.start()
         second.stop(0)
+
+
+def test_a_slate_has_each_item_once() -> None:
+    world = make_world()
+    predictor = Predictor(replace(SPEC, item="item"), make_model, world.replica, world.clock)
+    candidates = [{"item_id": item} for item in (1, "1", 2, 1)]
+    with (
+        served(replace(world, predictor=predictor)) as (server, web),
+        PredictClient(server.target, timeout_s=DEADLINE_S) as client,
+    ):
+        slate = client.predict(CONTEXT, candidates, explore=Explore(EpsilonGreedy(1.0), 3)).slate
+        body = web.ask("/v1/predict", {"context": CONTEXT, "candidates": candidates, "places": 3})
+        shared = client.predict(CONTEXT | {"item_id": 1}, [{"price": 1}, {"price": 2}], places=2)
+    assert (sorted(slate.candidates), slate.propensities.tolist()) == ([0, 2], [0.5, 1.0])
+    assert sorted(choice["candidate"] for choice in body.body["choices"]) == [0, 2]
+    assert sorted(shared.slate.candidates) == [0, 1]
