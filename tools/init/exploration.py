@@ -103,8 +103,12 @@ def _describes_item(feature: Feature, draft: Draft) -> bool:
         return name in draft.label.explode["columns"]
     if name not in records.schema.names or draft.item is None:
         return False
-    column, items = Profile(name, records[name]), Profile(draft.item, records[draft.item]).codes
-    values = column.codes
+    return describes(Profile(name, records[name]), Profile(draft.item, records[draft.item]))
+
+
+def describes(column: Profile, item: Profile) -> bool:
+    """Return whether the records show that a column has about one value for each item."""
+    values, items = column.codes, item.codes
     if column.is_typed_list:
         values = np.unique([str(one) for one in column.lists], return_inverse=True)[1]
     _, firsts, groups = np.unique(items[: len(values)], return_index=True, return_inverse=True)

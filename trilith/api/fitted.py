@@ -14,7 +14,7 @@ from trilith.api import saved_model
 from trilith.api.blas_threads import one_blas_thread
 from trilith.api.errors import warn
 from trilith.api.frames import Frame
-from trilith.api.inferred_features import Guesses
+from trilith.api.inferred_features import Guesses, undecided_columns
 from trilith.api.inline import saving
 from trilith.api.inline.choices import InlineChooser
 from trilith.api.inline.recommendations import InlineRecommender
@@ -53,6 +53,7 @@ if TYPE_CHECKING:
 
 # Features and pairs are inferred again within the first single records. Each revision retrains on them.
 _FIRST_RECORDS, _MOST_REVISIONS = 1_000, 10
+_INFERRED = ("features", "pairs", "bandit")
 _MEMORY_CHECK_CALLS = 256
 
 _NO_DELAY = "a label delay ends with each call; pass a table that spans much more than the delay"
@@ -66,6 +67,9 @@ class Fitted:
         # All records that the model has trained on, or None if its features are final.
         self._first_records: list[Keys] | None = None
         self.keys, self.job, self.engine = keys, job, engine
+        # Whether a column of choose() varied among the candidates, or else was in the context.
+        self.varies: Keys = {}
+        self._undecided = undecided_columns(given, keys["features"])
         label, reader = engine.plan.examples.label, engine.plan.examples.impressions
         self.label = (getattr(label, "click", None) or label).columns[0]
         names = () if reader is None else reader.inputs
@@ -78,9 +82,9 @@ class Fitted:
         self._unfinished: tuple[str, str, int] | None = None
 
     @classmethod
-    def new(cls, opened: TableData | FileData, given: Keys, folder: Path) -> Fitted:
+    def new(cls, opened: TableData | FileData, given: Keys, folder: Path, varies: Keys) -> Fitted:
         """Return an untrained model. The kinds that the `given` keys lack are inferred from the data."""
-        keys = opened.keys_with_kinds()
+        keys = opened.keys_with_kinds(varies)
         # A job's warm start needs a store, but this one is never opened.
         store = {"store": {"url": "memory://unused"}} if keys.get("init_from") else {}
         earlier = (keys.get("base") or {}).get("job") or (keys.get("init_from") or {}).get("store")
@@ -98,7 +102,7 @@ class Fitted:
         keys = {key: value for key, value in keys.items() if key != "init_from"}
         job = job_of(with_tables_as_source(keys), folder)
         fitted = cls(keys, job, saving.new_engine(plan, SystemClock(), warn), given)
-        fitted._first_records = []
+        fitted._first_records, fitted.varies = [], varies
         return fitted
 
     @property
@@ -173,15 +177,26 @@ class Fitted:
         """Return a model that has trained on `trained`, with features that also suit the next record."""
         fitted, folder = self, self.job.document.folder
         data = TableData([*trained, record], self._given, folder)
-        keys = data.keys_with_kinds()
-        if is_new or any(keys.get(name) != self.keys.get(name) for name in ("features", "pairs")):
-            fitted = Fitted.new(data, self._given, folder)
+        keys = data.keys_with_kinds(self.varies)
+        if is_new or any(keys.get(name) != self.keys.get(name) for name in _INFERRED):
+            fitted = Fitted.new(data, self._given, folder, self.varies)
             fitted.guesses.revisions = self.guesses.revisions
             fitted.engine.stored = self.engine.stored
             for one in trained:
                 fitted.single.learn(one)
         fitted.guesses.names |= {*data.frame.names}
         return fitted
+
+    def observe(self, context: Keys, candidates: list[Keys]) -> None:
+        """Record where choose() gets each column, and warn if the model has trained on it in another role."""
+        for name, column in self._undecided.items():
+            values = (repr(candidate.get(column)) for candidate in candidates)
+            if column not in self.varies and (column in context or len({*values}) > 1):
+                self.varies[column] = varies = column not in context
+                is_attribute = name in self.keys["bandit"].get("attributes", ())
+                if self._first_records != [] and varies != is_attribute:
+                    role = "describing the item" if is_attribute else "context"
+                    warn(f"{name} was inferred as {role}; list the bandit's `attributes` instead")
 
     def _served_inputs(self, frame: Frame) -> dict[str, Column]:
         """Return the column with the inputs that a feed has served for some records, if they have request IDs."""

@@ -19,6 +19,7 @@ from trilith.model.missing import USUAL
 from trilith.model.numbers import numbers_of
 from trilith.tools.init.columns import Profile
 from trilith.tools.init.event_time import times_in
+from trilith.tools.init.exploration import describes
 from trilith.tools.init.features import UNSURE, infer_feature, other_role, typed_kind
 from trilith.tools.init.pairs import select_pairs
 
@@ -36,10 +37,12 @@ _FLOATS = (float, np.floating)
 _ANY_KIND = ("features", "train", "source", "pairs")
 
 
-def with_kinds(keys: Keys, names: Sequence[str], column_of: ColumnOf, *, are_texts: bool) -> Keys:
+def with_kinds(
+    keys: Keys, names: Sequence[str], column_of: ColumnOf, varies: Keys, *, are_texts: bool
+) -> Keys:
     """Return the keys with a kind for every feature. Without `features`, all unused columns are features.
 
-    `pairs: auto` is replaced by the pairs that the data suggests.
+    `pairs: auto` is replaced by the pairs that the data suggests. A bandit gets `attributes`; see Fitted.varies.
     names: The data's columns. are_texts: Whether the data stores numbers as strings, as a CSV file does.
     """
     explode = keys.get("explode") or {}
@@ -96,10 +99,30 @@ def with_kinds(keys: Keys, names: Sequence[str], column_of: ColumnOf, *, are_tex
         raise SpecError("the data has no column to use as a feature; add one, or pass `features`")
     if any("kind" not in one for one in entries) and (intercept := intercept_for(found)):
         found.append(intercept)
+    if undecided := undecided_columns(keys, found):
+        columns = {entry["name"]: entry.get("column") or entry["name"] for entry in found}
+        items: Any = None if lists else column_of(columns.get(keys["bandit"].get("item"), ""))
+        for name, source in undecided.items():
+            values = None if items is None or source in varies else column_of(source)
+            is_own = values is not None and describes(Profile(name, values), Profile("item", items))
+            if varies.get(source, is_own or source in lists):
+                attributes = [*keys["bandit"].get("attributes", ()), name]
+                keys = {**keys, "bandit": {**keys["bandit"], "attributes": attributes}}
     if keys.get("pairs") == "auto":
         binary = None if target is None else binary_labels(labels, label.get("positive_if"))[0]
         keys = {**keys, "pairs": select_pairs(found, column_of, binary)}
     return {**({"missing": [*sorted(blanks), *USUAL]} if blanks else {}), **keys, "features": found}
+
+
+def undecided_columns(given: Keys, features: list[Keys]) -> dict[str, str]:
+    """Return the columns, by feature, that a bandit without `attributes` can take as context or attributes."""
+    bandit = given.get("bandit") or {}
+    return {
+        entry["name"]: entry.get("column") or entry["name"]
+        for entry in (features if bandit and "attributes" not in bandit else ())
+        if entry["name"] != bandit.get("item") and not entry["kind"].startswith(("hour_", "day_"))
+        if all(entry.get(key) is None for key in ("in_requests", "attribute_of", "of"))
+    }
 
 
 class Guesses:

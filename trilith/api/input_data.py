@@ -117,8 +117,8 @@ class TableData:
         self._keys, self._folder = keys, folder
         self._order: Any = None
 
-    def keys_with_kinds(self) -> Keys:
-        keys = with_kinds(self._keys, self.frame.names, self._sample, are_texts=False)
+    def keys_with_kinds(self, varies: Keys) -> Keys:
+        keys = with_kinds(self._keys, self.frame.names, self._sample, varies, are_texts=False)
         name = keys.get("event_time", {}).get("column")
         times = self._whole(name) if name and self._has(name) else None
         return _with_window(keys, self._folder, times, self.frame.rows)
@@ -255,7 +255,7 @@ class FileData:
         self._section = {**inferred, **given, "path": path}
         self._keys, self._folder = keys, folder
 
-    def keys_with_kinds(self) -> Keys:
+    def keys_with_kinds(self, varies: Keys) -> Keys:
         first = self._first
         if first is None:
             job = self._job({**self._keys, "features": [{"name": "item", "kind": "categorical"}]})
@@ -266,6 +266,7 @@ class FileData:
             self._keys,
             names,
             lambda name: first.column(name) if first.schema.get_all_field_indices(name) else None,
+            varies,
             are_texts=self._section["format"] not in ("parquet", "arrow", "jsonl"),
         )
         # Some formats imply the time.

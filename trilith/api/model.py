@@ -126,6 +126,7 @@ class Model:
         if kind is None and "kind" not in keys.get("model", ()):
             self._given = with_default_pairs(self._given)
         self._fitted: Fitted | None = None
+        self._varies: Keys = {}  # see Fitted.varies
         # The keys of a loaded job that concern its services, as YAML.
         self._services = ""
         self._lock = threading.RLock()
@@ -139,7 +140,7 @@ class Model:
         Invalid records are skipped with a DataWarning. Too many of them raise UnusableDataError.
         """
         opened = self._opened(data, y, self._given, shuffle)
-        fitted = Fitted.new(opened, self._given, self._folder)
+        fitted = Fitted.new(opened, self._given, self._folder, self._varies)
         fitted.train(opened, is_first=True)
         self._fitted, self._untrained = fitted, None
         return self
@@ -214,7 +215,7 @@ class Model:
         [1]
 
         context: The features that all candidates share. Extra columns are ignored, as in the candidates.
-        candidates: A list of records, a dict of columns or a DataFrame.
+        candidates: A list of records, a dict of columns or a DataFrame. A repeated item is chosen at most once.
         places: The number of candidates to show. The default is that of `explore`, or else 1.
         request_id: Seeds the random draws. Without it, each call uses a new random seed.
         explore: The policy. By default, a model with uncertainty estimates uses Optimistic, and other models
@@ -231,6 +232,7 @@ class Model:
             raise RecordsError("there are no candidates to choose from; pass at least one")
         fitted = self._fitted or self._untrained_for([shared | one for one in each])
         fitted.flushed()
+        fitted.observe(shared, each)
         seed = uuid.uuid4().hex if request_id in (None, "") else str(request_id)
         with one_blas_thread():
             return fitted.chooser.choose(shared, each, places, explore, seed)
@@ -462,7 +464,7 @@ class Model:
 
     def __setstate__(self, state: Mapping[str, Any]) -> None:
         self._given, self._folder, self._fitted = state["given"], state["folder"], None
-        self._services, self._lock = state.get("services", ""), threading.RLock()
+        self._services, self._lock, self._varies = state.get("services", ""), threading.RLock(), {}
         if state["model"] is not None:
             keys, copy = state["model"]
             job = job_of(with_tables_as_source(keys), self._folder)
@@ -526,7 +528,8 @@ class Model:
 
     def _new_for(self, records: list[dict[str, Any]]) -> Fitted:
         """Return an untrained model whose feature kinds come from these records."""
-        return Fitted.new(TableData(records, self._given, self._folder), self._given, self._folder)
+        data = TableData(records, self._given, self._folder)
+        return Fitted.new(data, self._given, self._folder, self._varies)
 
 
 def load(

@@ -1,0 +1,84 @@
+"""The candidates of Model.choose: the columns that describe them, and items that are listed twice."""
+
+import numpy as np
+import pytest
+
+import trilith
+
+pytestmark = [pytest.mark.system, pytest.mark.quick]
+
+BANDIT = {"item": "item", "context_size": 8}
+STORIES = [{"item": f"s{n}", "topic": f"t{n % 2}", "url": f"/{n}"} for n in range(4)]
+POLICIES = [trilith.Optimistic(), trilith.Thompson(), trilith.Ucb(), trilith.EpsilonGreedy(0.5)]
+
+
+def log(rows):
+    """Return visits in which a reader clicks the stories of one topic."""
+    pairs = np.random.default_rng(0).integers(2, size=(rows, 2)).tolist()
+    return [
+        {"likes": f"t{likes}", "item": f"s{n // 4}-{topic}", "topic": f"t{topic}"}
+        | {"click": int(likes == topic)}
+        for n, (likes, topic) in enumerate(pairs)
+    ]
+
+
+@pytest.mark.parametrize("how", ["choose", "copied context", "learn_one", "log"])
+def test_columns_that_describe_the_item_become_attributes(how):
+    model, rows = trilith.Model(label="click", bandit=BANDIT), log(200)
+    declared = trilith.Model(label="click", bandit=BANDIT | {"attributes": ["topic"]})
+    if how == "copied context":
+        model.choose(None, [story | {"likes": "t0"} for story in STORIES])
+    elif how != "log":
+        model.choose({"likes": "t0"}, STORIES)
+    for trained in model, declared:
+        if how == "learn_one":
+            for row in rows:
+                trained.learn_one(row)
+        else:
+            trained.fit(rows if how == "log" else rows[:3]).partial_fit(rows[3:] * (how != "log"))
+    assert model.settings["bandit"]["attributes"] == ["topic"]
+    assert model.digest() == declared.digest()
+    for topic in range(2):
+        slate = model.choose({"likes": f"t{topic}"}, STORIES, explore=trilith.Explore(POLICIES[2]))
+        assert slate.candidates[0] % 2 == topic
+
+
+def test_choose_warns_once_if_it_contradicts_the_inferred_attributes():
+    model = trilith.Model(label="click", bandit=BANDIT).fit(log(4))
+    with pytest.warns(trilith.DataWarning, match="topic .* `attributes`") as warned:
+        [model.choose({"likes": "t0"}, STORIES) for _ in range(2)]
+    assert len(warned) == 1
+    model = trilith.Model(label="click", bandit=BANDIT).fit(log(200))
+    with pytest.warns(trilith.DataWarning, match="topic .* `attributes`"):
+        model.choose({"likes": "t0", "topic": "t0"}, {"item": ["s0", "s1"]})
+    declared = trilith.Model(label="click", bandit=BANDIT | {"attributes": []}).fit(log(200))
+    declared.choose({"likes": "t0"}, STORIES)
+    assert declared.settings["bandit"]["attributes"] == []
+
+
+@pytest.mark.parametrize("item", ["sku", "item"])
+@pytest.mark.parametrize("share", [{}, {"random_share": 0.5}])
+def test_a_repeated_candidate_changes_neither_the_slate_nor_its_propensities(item, share):
+    keys = {"bandit": {"item": item}} if item == "sku" else {"kind": "logistic"}
+    serve = share | ({} if item == "sku" else {"uncertainty": True})
+    model = trilith.Model(label="click", serve=serve, **keys)
+    model.fit({item: ["a", "b", "c", "a"] * 5, "click": [1, 0, 0, 0, 1] * 4})
+    listed = ["a", "a", "b", "a", "c", "b"]
+    for number, policy in enumerate(POLICIES * 5):
+        found, expected = (
+            model.choose({}, {item: items}, request_id=number, explore=trilith.Explore(policy, 4))
+            for items in (listed, ["a", "b", "c"])
+        )
+        assert found.candidates.tolist() == [[0, 2, 4][at] for at in expected.candidates]
+        assert found.propensities == pytest.approx(expected.propensities)
+
+
+def test_only_candidates_that_name_the_same_item_are_repeats():
+    model = trilith.Model("logistic", label="click")
+    model.fit({"item": ["a"] * 400, "source": ["x", "y"] * 200, "click": [0, 1] * 200})
+
+    def chosen(context, **candidates):
+        return model.choose(context, {"source": ["x", "y"], **candidates}, 2).candidates.tolist()
+
+    assert chosen({}, item=["a", "a"]) == [1]
+    assert chosen({"item": "a"}) == chosen({}) == chosen({}, item=[None, ""]) == [1, 0]
