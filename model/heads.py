@@ -54,6 +54,10 @@ class HeadsLoss(Loss):
     def logistic_labels(self) -> list[str]:
         return [head.name for head in self._heads if head.loss.logistic_labels]
 
+    @property
+    def numeric_labels(self) -> list[str]:
+        return [head.name for head in self._heads if head.loss.of_numbers]
+
     def of_head(self, place: int) -> Loss:
         return self._heads[place].loss
 

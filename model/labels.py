@@ -27,8 +27,6 @@ if TYPE_CHECKING:
     from trilith.model.arrow import Column
     from trilith.model.loss import Loss
 
-# The squares of larger labels would risk overflow in float32.
-LARGEST_LABEL = 1e9
 _NUMBER = r"[+-]?(?:\d+\.?\d*|\.\d+)(?:[eE][+-]?\d+)?"
 _RULE = re.compile(r"\s*(>=|<=|==|!=|>|<|in\b|not\s+in\b)\s*(.*?)\s*", re.DOTALL)
 _LIST = re.compile(r"\[(.*)\]", re.DOTALL)
@@ -134,14 +132,14 @@ class LabelSpec:
 
     def _numbers(self, rows: InputRows) -> F32:
         numbers = rows.numbers(_FEATURE, self.column)
-        values = numbers.values
-        good = np.abs(values) <= LARGEST_LABEL
+        values, largest = numbers.values, self.loss.largest_label
+        good = np.abs(values) <= largest
         if self.loss.is_of_amounts:
             good &= values >= 0
         if not good.all():
             rows.reject(numbers.missing, _FEATURE, self.column, MISSING)
             rows.reject(~np.isfinite(values), _FEATURE, self.column, "is not a finite number")
-            rows.reject(np.abs(values) > LARGEST_LABEL, _FEATURE, self.column, "is beyond 1e9")
+            rows.reject(np.abs(values) > largest, _FEATURE, self.column, f"is beyond {largest:g}")
             rows.reject(
                 ~good, _FEATURE, self.column, f"is negative, which {self.loss.name} loss cannot use"
             )

@@ -24,6 +24,7 @@ if TYPE_CHECKING:
 
     from trilith.base.arrays import F32, F64
     from trilith.model.graph import Value
+    from trilith.ps.optimizers.stacking import Link
 
 _ONE = np.float32(1)
 # The number of labels after which running statistics start to forget. It is large, for a precise mean.
@@ -35,8 +36,8 @@ _LEAST_SHARE = 0.1
 # Clamps errors (at most 1 for logistic loss). A tighter bound would underestimate heavy-tailed means.
 _LARGEST_ERROR = np.float32(4)
 _LARGEST_EXPONENT = np.float32(30)
-# Otherwise one extreme label could make the statistics too large to push (ps.gradients.GRADIENT_LIMIT).
-_LARGEST_SPREAD = np.float32(9e14)
+# Pair counts take an amount of this many times the mean for half a positive.
+_PIVOT = 4
 
 
 def sigmoid(logits: F32) -> F32:
@@ -54,6 +55,7 @@ class Loss:
     variable: The name of the dense variable with the label statistics (count, mean and any extra value),
         which methods receive as `known`. Weights only transfer between losses with the same variable.
     heads: The label names of a multi-task model (model.heads).
+    link: The function that converts a prediction to a logit. largest_label: The limit that float32 allows.
     """
 
     kind: int = losses.LOGISTIC
@@ -62,11 +64,22 @@ class Loss:
     is_of_amounts: bool = False
     variable: str = BASE_RATE
     heads: tuple[str, ...] = ()
+    link: Link = "logit"
+    largest_label = 1.0
 
     @property
     def logistic_labels(self) -> list[str]:
         """The labels that have the plain logistic loss. The name of a model's only label is empty."""
         return [""] if self.name == Loss.name else []
+
+    @property
+    def numeric_labels(self) -> list[str]:
+        return [""] if self.of_numbers else []
+
+    @property
+    def stacked_labels(self) -> list[str]:
+        """The labels that pair counts and a stacked regression can correct."""
+        return self.logistic_labels if self.heads else self.logistic_labels or self.numeric_labels
 
     def predictions(self, logits: F32) -> F32:
         """Convert logits to predictions on the label's scale, as a new float32[n] array."""
@@ -149,7 +162,40 @@ class FakeNegativeCalibration(Loss):
         return sigmoid(logits) - labels
 
 
-class _LossOfAmounts(Loss):
+class NumericLoss(Loss):
+    """The base class of regression losses. Their label statistics are a count, a mean and a spread."""
+
+    of_numbers = True
+
+    def known_shape(self) -> DenseShape:
+        return DenseShape((3,), optimizer=RunningMean(group=3, horizon=_HORIZON))
+
+    def logits_of(self, predictions: F32) -> F32:
+        """Invert predictions()."""
+        raise NotImplementedError
+
+    def score_unit(self, known: F32) -> float:  # noqa: ARG002
+        """Return the change in the logit that a score of 1 causes."""
+        return 1.0
+
+    def relative(self, labels: F32, known: F32) -> F32:
+        """Return labels free of their unit, on the scale that a score predicts."""
+        raise NotImplementedError
+
+    def shares(self, labels: F32, known: F32) -> F32:
+        """Map labels to the range from 0 to 1, keeping their order, so that pair counts can treat them as clicks."""
+        raise NotImplementedError
+
+    def known_for(self, labels: F32, known: F32 | None) -> F32:
+        """Return the label statistics, or those of a batch's labels if it has more than were seen before."""
+        if len(labels) and (known is None or known[0] < len(labels)):
+            return np.array(
+                [len(labels), labels.mean(dtype=float), labels.var(dtype=float)], np.float32
+            )
+        return np.zeros(3, np.float32) if known is None else known
+
+
+class _LossOfAmounts(NumericLoss):
     """The base class of losses for non-negative labels, where the logit is the log of the expected label.
 
     Each loss is the likelihood of a distribution. Errors are scaled by the observed dispersion of the labels
@@ -157,8 +203,8 @@ class _LossOfAmounts(Loss):
     labels are seen, only their mean is learned.
     """
 
-    of_numbers = True
     is_of_amounts = True
+    link, largest_label = "log", 1e12
 
     def _variance(self, means: F32) -> F32:
         raise NotImplementedError
@@ -170,9 +216,16 @@ class _LossOfAmounts(Loss):
     def graph(self, logits: Value) -> Value:
         return logits.then("Clip", -_LARGEST_EXPONENT, _LARGEST_EXPONENT).then("Exp")
 
-    def known_shape(self) -> DenseShape:
-        """Return the shape of the label statistics: count, mean and dispersion."""
-        return DenseShape((3,), optimizer=RunningMean(group=3, horizon=_HORIZON))
+    def logits_of(self, predictions: F32) -> F32:
+        found: F32 = np.log(predictions)
+        return found
+
+    def relative(self, labels: F32, known: F32) -> F32:
+        return labels / np.float32(max(known.item(1), _LEAST_MEAN))
+
+    def shares(self, labels: F32, known: F32) -> F32:
+        relative = self.relative(labels, known)
+        return relative / (relative + np.float32(_PIVOT))
 
     def observed(self, labels: F32, weights: F32 | None, logits: F32, known: F32) -> F32:
         count, mean = _count_and_mean(labels, weights).tolist()
@@ -230,7 +283,7 @@ class Poisson(_LossOfAmounts):
         return predictions - labels
 
 
-class Squared(Loss):
+class Squared(NumericLoss):
     """Squared loss for labels of any scale and sign, where the logit is the expected label.
 
     A score of 2 is one standard deviation of the labels. This matches the peak curvature of logistic loss, so
@@ -240,7 +293,7 @@ class Squared(Loss):
     kind = losses.SQUARED
     name = "squared"
     variable = "labels.squared"
-    of_numbers = True
+    link, largest_label = "identity", 1e15
 
     def predictions(self, logits: F32) -> F32:
         return logits.copy()
@@ -251,18 +304,27 @@ class Squared(Loss):
     def errors(self, logits: F32, predictions: F32, labels: F32) -> F32:  # noqa: ARG002
         return predictions - labels
 
-    def known_shape(self) -> DenseShape:
-        """Return the shape of the label statistics: count, mean and variance."""
-        return DenseShape((3,), optimizer=RunningMean(group=3, horizon=_HORIZON))
+    def logits_of(self, predictions: F32) -> F32:
+        return predictions
+
+    def score_unit(self, known: F32) -> float:
+        return 0.5 * math.sqrt(known.item(2))
+
+    def relative(self, labels: F32, known: F32) -> F32:
+        found: F32 = (labels - known[1]) / np.float32(self.score_unit(known) or math.inf)
+        return found
+
+    def shares(self, labels: F32, known: F32) -> F32:
+        return sigmoid(np.float32(0.5) * self.relative(labels, known))
 
     def observed(self, labels: F32, weights: F32 | None, logits: F32, known: F32) -> F32:  # noqa: ARG002
         count, mean = _count_and_mean(labels, weights).tolist()
         middle = known[1] if known[0] > 0 else np.float32(mean)
         spread = _count_and_mean(np.square(labels - middle), weights)[1]
-        return np.array([count, mean, min(spread, _LARGEST_SPREAD)], np.float32)
+        return np.array([count, mean, spread], np.float32)
 
     def logits(self, scores: F32, known: F32) -> F32:
-        scores *= np.float32(0.5 * math.sqrt(known[2]))
+        scores *= np.float32(self.score_unit(known))
         scores += known[1]
         return scores
 

@@ -15,12 +15,13 @@ from trilith.model.assemble import select
 from trilith.model.batch import Gradients, Inputs
 from trilith.model.features import FeatureLayout
 from trilith.model.floor import FloorStage
+from trilith.model.label_outliers import extremes_shapes
 from trilith.model.model import LayeredModel
 from trilith.model.models.linear import LINEAR
 from trilith.model.normalised import BaseRate, Normaliser
 from trilith.model.platt import CalibrationStage
 from trilith.model.scratch import SavedForward
-from trilith.model.stacking import StackingStage, StatisticsFilter
+from trilith.model.stacking import NumericStackingStage, StackingStage, StatisticsFilter
 from trilith.model.stage import (
     InputStage,
     LabelStage,
@@ -46,6 +47,7 @@ STAGES: list[type[Stage]] = [
     Normaliser,
     BaseModelStage,
     StackingStage,
+    NumericStackingStage,
     CalibrationStage,
     FloorStage,
 ]
@@ -69,7 +71,7 @@ class Pipeline:
         self.inputs: list[InputStage] = []
         self.offsets: list[OffsetStage] = []
         self.outputs: list[OutputStage] = []
-        layout, heads, corrected = spec.layout, spec.loss.heads, spec.loss.logistic_labels
+        layout, heads, corrected = spec.layout, spec.loss.heads, spec.loss.stacked_labels
         for kind in (kind for kind in kinds if kind.is_used(spec)):
             if issubclass(kind, InputStage):
                 self.inputs.append(kind(replace(spec, layout=layout)))
@@ -109,7 +111,8 @@ class Pipeline:
     def dense_shapes(self) -> Mapping[str, DenseShape]:
         parts: list[Model | Stage | BaseRate] = [self.core, *self.inputs, self._base_rate]
         parts += [*self.offsets, *self.outputs]
-        return {name: shape for part in parts for name, shape in part.dense_shapes().items()}
+        shapes = {name: shape for part in parts for name, shape in part.dense_shapes().items()}
+        return shapes | extremes_shapes(self.loss)
 
     def prepare(
         self, numbers: F32, dense: Mapping[str, F32], updates: dict[str, F32] | None = None
@@ -184,6 +187,7 @@ class Pipeline:
         """Return the gradients for the errors of forward_core(), with all updates except those of finish()."""
         inputs, (logits, updates) = self._pending.take()
         found = self.core.backward(self._base_rate.by_score(dlogits, inputs.dense))
+        self._shrink_if_short(found, inputs)
         for name in self._linear & found.dense.keys():
             found.dense[name][1 + self._unweighted] = 0
         updates |= self._base_rate.update(logits, inputs)
@@ -219,10 +223,19 @@ class Pipeline:
         inputs, (logits, updates) = self._pending.take()
         dscores = self._base_rate.by_score(dlogits, inputs.dense)
         found = cast("LayeredModel", self.core).backward_layers(dscores)
+        self._shrink_if_short(found, inputs)
         for first in self.corrections[:1]:
             if first.prefers_batch_logits and inputs.batch.served is not None:
                 updates |= first.update(logits, inputs.batch, inputs.dense)
         return Gradients(found.rows, {**found.dense, **updates})
+
+    def _shrink_if_short(self, gradients: Gradients, inputs: Inputs) -> None:
+        """Keep one label of a short batch from undoing a precise regression. Dense gradients are batch means."""
+        if inputs.batch.size < self.spec.full_batch and self.loss.numeric_labels:
+            shapes = self.core.dense_shapes()
+            for name, gradient in gradients.dense.items():
+                if shapes[name].optimizer is None:
+                    gradient *= np.float32(inputs.batch.size / self.spec.full_batch)
 
     def _core_inputs(self, inputs: Inputs, updates: dict[str, F32]) -> Inputs:
         batch = inputs.batch

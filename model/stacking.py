@@ -1,4 +1,4 @@
-"""Stacking: a logistic regression on the statistics corrects the logit of the job's model (ADR 0097).
+"""Stacking: a regression on the statistics corrects the logit of the job's model (ADR 0097).
 
 Statistics are many and strongly correlated, so gradient steps learn their weights slowly and noisily. The
 regression (ps.optimizers.stacking) knows their covariance. The model beneath it trains on its own errors, and
@@ -9,12 +9,13 @@ from __future__ import annotations
 
 from dataclasses import dataclass, replace
 from functools import cached_property
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, cast
 
 import numpy as np
 
 from trilith.base.jit.decorators import BRIEF
 from trilith.model.features.statistic import VIEW
+from trilith.model.loss import NumericLoss
 from trilith.model.model import DenseShape
 from trilith.model.stage import InputStage, OutputStage, PipelineSpec
 from trilith.ps.optimizers.kernels import stacking as terms
@@ -30,12 +31,15 @@ if TYPE_CHECKING:
     from trilith.model.features.statistic import Statistic
     from trilith.model.features.statistics import Statistics
     from trilith.model.graph import GraphInputs, Value
+    from trilith.ps.optimizers.stacking import Link
 
 STACKING = "stacking"
 # The cost of the regression grows with the square of its terms. Further statistics have only stumps.
 _MOST_LINEAR = 384
 # The number of stumps per linear term, and its bounds.
 _PER_TERM, _FEWEST_STUMPS, _MOST_STUMPS = 4 / 3, 32, 128
+# Bounds a numeric label relative to the earlier ones, which may all have been nearly equal.
+_LARGEST_LABEL = np.float32(1e5)
 
 
 @dataclass(frozen=True)
@@ -128,6 +132,11 @@ class StackingStage(OutputStage):
 
     name = STACKING
     prefers_batch_logits = True
+    _link: Link = "logit"
+
+    @classmethod
+    def is_used(cls, spec: PipelineSpec) -> bool:
+        return super().is_used(spec) and not isinstance(spec.loss, NumericLoss)
 
     def __init__(self, spec: PipelineSpec) -> None:
         super().__init__(spec)
@@ -139,7 +148,7 @@ class StackingStage(OutputStage):
         names = [self.layout.numbers[at] for at in self._columns]
         linear = tuple(np.flatnonzero(np.isin(names, self._stacking.linear)).tolist())
         stumps = min(max(int(_PER_TERM * len(linear)), _FEWEST_STUMPS), _MOST_STUMPS)
-        optimizer = StackedRegression(len(names), linear, stumps)
+        optimizer = StackedRegression(len(names), linear, stumps, self._link)
         parts = (("", terms.INPUTS), *((name, 1) for name in names), ("stumps\t", optimizer.stumps))
         return {
             self.variable: DenseShape(optimizer.shape, parts=(parts, None), optimizer=optimizer)
@@ -177,6 +186,46 @@ class StackingStage(OutputStage):
             centered = raw.then("IsNaN").then("Where", 0.0, values - rows[:, terms.MEAN])
             found += centered @ rows[:, terms.WEIGHT, None]
         return found
+
+
+class NumericStackingStage(StackingStage):
+    """Stacking for a numeric label. The regression works on scores, which do not depend on the label's unit."""
+
+    def __init__(self, spec: PipelineSpec) -> None:
+        super().__init__(spec)
+        self._loss, self._link = cast("NumericLoss", spec.loss), spec.loss.link
+
+    @classmethod
+    def is_used(cls, spec: PipelineSpec) -> bool:
+        return cls.name in spec.options and isinstance(spec.loss, NumericLoss)
+
+    def _scores(self, logits: F32, known: F32) -> F32:
+        base = np.float32(self._loss.base_logit(known.item(1)))
+        return (logits - base) / np.float32(self._loss.score_unit(known) or np.inf)
+
+    def apply(self, logits: F32, given: Inputs | Candidates) -> F32:
+        known = given.dense[self._loss.variable]
+        scores = self._scores(logits, known)
+        return logits + np.float32(self._loss.score_unit(known)) * (
+            super().apply(scores, given) - scores
+        )
+
+    def update(self, logits: F32, batch: Batch, dense: Mapping[str, F32]) -> Mapping[str, F32]:
+        assert batch.labels is not None  # noqa: S101  # training batches have labels
+        known = self._loss.known_for(batch.labels, dense[self._loss.variable])
+        scores, labels = self._scores(logits, known), self._loss.relative(batch.labels, known)
+        scores[logits == 0] = 0  # before its first label, a model predicts 0 and not the mean
+        # A sample's logit is bounded. Keep its error, which a model that extrapolates well does not have.
+        excess = scores - scores.clip(-terms.LARGEST_LOGIT, terms.LARGEST_LOGIT)
+        labels = labels - excess if self._link == "identity" else labels
+        labels = labels.clip(-_LARGEST_LABEL, _LARGEST_LABEL)
+        return super().update(scores, replace(batch, labels=labels), dense)
+
+    def graph(self, logits: Value, given: GraphInputs) -> Value:
+        known = given.dense[self._loss.variable]
+        base, unit = self._loss.base_logit(known.item(1)), self._loss.score_unit(known)
+        scores = (logits - np.float32(base)).scaled(1 / (unit or np.inf), 0.0)
+        return super().graph(scores, given).scaled(unit, base)
 
 
 def stacking_of(model: object) -> Stacking | None:

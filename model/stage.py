@@ -29,6 +29,7 @@ class PipelineSpec:
 
     initial_bias: Fixed log odds to add to the core's scores, or None for those of the observed mean label.
     shift: The logit correction for negative sampling. Only logits of examples without labels include it.
+    full_batch: A regression's dense gradients shrink in proportion if a batch is smaller than this.
     options: The settings of each optional stage that is in use, by the stage's name.
     """
 
@@ -37,6 +38,7 @@ class PipelineSpec:
     initial_bias: float | None = None
     shift: float = 0.0
     options: Mapping[str, Any] = field(default_factory=dict)
+    full_batch: int = 1
 
 
 class Stage:
@@ -90,7 +92,7 @@ class OffsetStage(Stage, ABC):
 
 
 class OutputStage(Stage, ABC):
-    """A stage that corrects the logits of one label with the logistic loss, given the untransformed inputs.
+    """A stage that corrects the logits of one label, given the untransformed inputs.
 
     The core trains without the correction.
     """

@@ -14,6 +14,8 @@ if TYPE_CHECKING:
 
 # The prefixes of the state tables that only top-k retrieval reads (model.retrieval_logs). They are no part of the model.
 HAD, DRAWN = "@had", "@drawn"
+# The prefix of the dense variables of model.label_outliers.
+EXTREMES = "labels.extremes"
 
 
 def digest_of(base: Block) -> str:
@@ -29,6 +31,8 @@ def digest_of(base: Block) -> str:
         if name in base.filters:
             _digest_filter(digest, base.filters[name])
     for name, variable in sorted(base.dense.items()):
+        if name.startswith(EXTREMES) and not variable.weights.any():
+            continue  # an earlier release's store gets it empty, and keeps the digest
         digest.update(name.encode())
         digest.update(variable.weights.tobytes())
         # A migration adds only empty sketches (ps.store.migration), and keeps the digest.

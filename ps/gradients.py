@@ -35,8 +35,9 @@ def check_push(rows: Mapping[str, RowGradients], dense: Mapping[str, F32]) -> No
     for key, gradients in rows.items():
         check_gradient(f"table {key.removesuffix(WITH_STATE)!r}", gradients.grads)
     for key, grad in dense.items():
-        # Optimizer state has sums of squares, so it only needs to be finite.
-        if not (key.endswith(WITH_STATE) and np.isfinite(grad).all()):
+        # Optimizer state and label statistics have sums of squares, so they only need to be finite.
+        has_squares = key.endswith(WITH_STATE) or key.startswith("labels.")
+        if not (has_squares and np.isfinite(grad).all()):
             check_gradient(f"dense variable {key.removesuffix(WITH_STATE)!r}", grad)
 
 

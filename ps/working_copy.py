@@ -78,7 +78,8 @@ class WorkingCopy:
             **(examples.observed(predictions) if examples.observed else {}),
         }
         for name, share in kept.items():
-            updates[name + WITH_STATE] = np.array([trained[name] - share * pulled[name], share])
+            update = np.array([trained[name] - share * pulled[name], share])
+            updates.setdefault(name + WITH_STATE, update)  # a restart takes precedence
         head = examples.spans, examples.event_ts_us, examples.ingest_us, examples.generation
         changes = {examples.table + WITH_STATE: RowGradients(fids, rows, counts, retentions)}
         return predictions, Push(*head, changes, updates, examples.origin, examples.state)

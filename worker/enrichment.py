@@ -131,6 +131,7 @@ class EnrichingLearner(ForwardingLearner):
         needs_all: bool,
     ) -> tuple[Examples, int]:
         """Fill in stateful features and collect their updates. Return the examples and the latest event time."""
+        pulls = any(one.needs_variables for one in self._enrichers)
         examples = Examples.for_training(
             seen.batch,
             seen.groups,
@@ -139,6 +140,8 @@ class EnrichingLearner(ForwardingLearner):
             stores=seen.stores,
             numbers=seen.numbers,
             needs_inputs=needs_all or seen.learned is None or bool((seen.learned >= 0).any()),
+            variables=self._client.begin_pull({}, dense=True).result().dense if pulls else {},
+            awaits_labels=needs_all,
         )
         results = self._enrichment.run(examples, self._pull)
         for one, found in results:

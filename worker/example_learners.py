@@ -6,22 +6,28 @@ from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING, Any, cast
 
+import numpy as np
+
 from trilith.base.errors import NonFiniteGradientError
 from trilith.ingest.errors import WorkerError
+from trilith.model.assemble import select
 from trilith.model.batch import Inputs
 from trilith.model.flatten import flatten
 from trilith.model.floor import FLOOR, floor_samples
-from trilith.model.loss import sigmoid
+from trilith.model.label_outliers import limit_outliers
+from trilith.model.loss import NumericLoss
 from trilith.model.models import build_model
 from trilith.model.models.linear import LINEAR
 from trilith.model.pipeline import Pipeline
 from trilith.model.platt import log_odds
 from trilith.model.sample_weights import with_scaled_weights
 from trilith.model.slates import are_adjacent
+from trilith.model.stacking import STACKING
 from trilith.model.stage import PipelineSpec
 from trilith.ps.handle import ExampleShard
 from trilith.ps.messages import WITH_STATE, ExamplePush, Pulled, Push, RowGradients
 from trilith.ps.optimizers.kernels.floor import JOINED, PREDICTION, run_floor
+from trilith.ps.optimizers.stacking import FIRST_STEP
 from trilith.ps.working_copy import WorkingCopy
 from trilith.worker.learners import Outcome, Ready, SynchronousLearner
 from trilith.worker.step import (
@@ -90,10 +96,13 @@ class ExampleLearner(SynchronousLearner):
         began_s = clock.monotonic_s()
         pulled = self._pull(ready)
         pulled_s = clock.monotonic_s()
-        batch, histogram, unit = with_scaled_weights(ready.prepared.batch, self._loss, pulled.dense)
+        batch, extremes = limit_outliers(ready.prepared.batch, self._loss, pulled.dense)
+        batch, histogram, unit = with_scaled_weights(batch, self._loss, pulled.dense)
         examples = self._push_of(ready, batch, pulled)
-        if histogram:
-            examples = replace(examples, statistics={**examples.statistics, **histogram})
+        if histogram or extremes:
+            examples = replace(
+                examples, statistics={**examples.statistics, **histogram, **extremes}
+            )
         if (state := ready.state).updates:
             event_ts_us = max(examples.event_ts_us, state.event_ts_us)
             updates = {**examples.state, **state.updates}
@@ -124,7 +133,8 @@ class ExampleLearner(SynchronousLearner):
         """Return the parameters that the stages and layers need."""
         model, is_weighted = self._model, ready.prepared.batch.weights is not None
         fids = {self._table: ready.lookups[self._table].fids} if model.is_layered else {}
-        if fids or is_weighted or model.core_layout.numbers or model.offsets or model.corrections:
+        has_stages = model.core_layout.numbers or model.offsets or model.corrections
+        if fids or is_weighted or has_stages or self._loss.of_numbers:
             return self._client.begin_pull(fids, dense=True).result()
         return Pulled({})
 
@@ -146,9 +156,14 @@ class ExampleLearner(SynchronousLearner):
         """Return the updates of the output stages, and set `final` to the predictions before and after the floor."""
         updates: dict[str, F32] = {}
         if self._model.corrections:
-            inputs = Inputs(batch, {}, {}, dense)
-            logits, updates = self._model.finish(log_odds(predictions), inputs, examples.statistics)
-            predictions = sigmoid(logits)
+            loss, inputs = self._loss, Inputs(batch, {}, {}, dense)
+            logits = (loss.logits_of if isinstance(loss, NumericLoss) else log_odds)(predictions)
+            is_first = STACKING in dense and not dense[STACKING].any()
+            if is_first and store and examples.slates is None and batch.served is None:
+                logits = self._corrected_in_steps(logits, batch, store)
+            else:
+                logits, updates = self._model.finish(logits, inputs, examples.statistics)
+            predictions = loss.predictions(logits)
         final[:] = predictions, predictions
         if self._model.floors:
             slates = examples.slates
@@ -160,6 +175,19 @@ class ExampleLearner(SynchronousLearner):
             run_floor(dense[FLOOR].copy() if store is None else store.lend(FLOOR)[1], samples)
             final[1] = samples[PREDICTION]
         return updates
+
+    def _corrected_in_steps(self, logits: F32, batch: Batch, store: DenseStore) -> F32:
+        """Correct the first batch in parts, each of which trains the corrections for the next.
+
+        Otherwise, the floor and the verdict would judge the model of a small table without its stacked regression.
+        """
+        parts = []
+        for rows in np.split(np.arange(batch.size), range(FIRST_STEP, batch.size, FIRST_STEP)):
+            inputs = Inputs(select(batch, rows), {}, {}, store.values())
+            corrected, updates = self._model.finish(logits[rows], inputs)
+            store.apply(updates)
+            parts.append(corrected)
+        return np.concatenate(parts)
 
     def _push_of(self, ready: Ready, batch: Batch, pulled: Pulled) -> ExamplePush:
         """Run the input stages and the layers, and return the examples with their results."""

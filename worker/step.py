@@ -12,6 +12,7 @@ from trilith.base.errors import NonFiniteGradientError
 from trilith.ingest.errors import WorkerError
 from trilith.model.batch import Inputs
 from trilith.model.fids import IDENTITY_BITS
+from trilith.model.label_outliers import limit_outliers
 from trilith.model.pipeline import Pipeline
 from trilith.model.sample_weights import with_scaled_weights
 from trilith.ps.delay import projections
@@ -227,7 +228,8 @@ def _step_without(model: Model, inputs: Inputs, left_out: I64) -> TrainingStep |
 def _step(model: Pipeline, inputs: Inputs, left_out: I64 | None = None) -> TrainingStep | None:
     """Compute a step that trains on all rows except `left_out`. Return None if a logit is not finite."""
     loss = model.loss
-    batch, histogram, metrics_unit = with_scaled_weights(inputs.batch, loss, inputs.dense)
+    batch, extremes = limit_outliers(inputs.batch, loss, inputs.dense)
+    batch, histogram, metrics_unit = with_scaled_weights(batch, loss, inputs.dense)
     inputs = Inputs(batch, inputs.lookups, inputs.rows, inputs.dense)
     logits = model.forward_core(inputs)
     if not np.isfinite(logits).all():
@@ -250,7 +252,7 @@ def _step(model: Pipeline, inputs: Inputs, left_out: I64 | None = None) -> Train
             for table, lookup in inputs.lookups.items()
         },
         names=names_of(batch),
-        dense={**gradients.dense, **updates, **of_floors, **histogram},
+        dense={**gradients.dense, **updates, **of_floors, **histogram, **extremes},
         spoilers=left_out,
         metrics_unit=metrics_unit,
     )

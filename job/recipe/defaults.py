@@ -42,6 +42,8 @@ BY_EXAMPLE = tuple(name for name, model in MODELS.items() if model.by_example)
 _RATE_OF_ALL, _LEAST_RATE, _LARGEST_RATE = 0.5, 0.01, 0.2
 # AdaGrad's steps stop shrinking after about 10,000 updates.
 _DECAY = 1e-4
+# The smallest default batch.
+_FULL_BATCH = 32
 # Stores from before the base rate was tracked. They also have other default optimizers.
 _EARLY_BIAS = Decision[float | None](0.0, "the store does not track the base rate")
 
@@ -132,7 +134,9 @@ class Defaults:
                 layout, statistics, self._model.has_layers, required, legacy
             )
         options |= {FLOOR: True} if self.recipe.floor.value else {}
-        spec = PipelineSpec(layout, self.loss, self.recipe.initial_bias.value, self._shift, options)
+        full = min(self.job.settings.train.batch_size or _FULL_BATCH, _FULL_BATCH)
+        bias = self.recipe.initial_bias.value
+        spec = PipelineSpec(layout, self.loss, bias, self._shift, options, full)
         return partial(Pipeline, make_core, spec)
 
     def _module_inputs(self, statistics: Statistics) -> frozenset[str]:

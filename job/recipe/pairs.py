@@ -14,6 +14,7 @@ from trilith.job.recipe.intercept import INTERCEPT
 from trilith.job.schema.problems import did_you_mean
 from trilith.model.features.numeric import Numeric
 from trilith.model.features.pair_counts import MOST_PAIRS, Buckets, Ids, PairCounts, PairsSection
+from trilith.model.loss import NumericLoss
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
@@ -27,6 +28,8 @@ if TYPE_CHECKING:
 _MOST_SINGLES = 48
 # The low bits of a float32 that buckets ignore: in pairs without boundaries, and for a number alone.
 _COARSE, _FINE = 23, 15
+# A numeric label says more per example than a click, so it is also counted in buckets that are halved this often.
+_SPLITS = 0, 2, 4
 
 
 def with_pairs(
@@ -55,12 +58,25 @@ def with_pairs(
         _check_pairs(pairs, members, errors)
     pairs = list(dict.fromkeys(tuple(sorted(one)) for one in pairs))
     singles = sorted(members, key=lambda name: all(name not in pair for pair in pairs))
-    counted = [(_alone(members[name]),) for name in singles[:_MOST_SINGLES]]
+    counted: list[tuple[Member, ...]] = [
+        (_alone(members[name]),) for name in singles[:_MOST_SINGLES]
+    ]
+    counted += [(members[one], members[other]) for one, other in pairs]
+    numeric = loss if isinstance(loss, NumericLoss) else None
+    if numeric:
+        bucketed = [*((name,) for name in singles[:_MOST_SINGLES]), *pairs]
+        finer = (
+            tuple(_finer(members[name], bits) for name in key)
+            for bits in _SPLITS
+            for key in bucketed
+        )
+        counted = [*dict.fromkeys([*counted, *finer])]
     counts = PairCounts(
-        (*counted, *((members[one], members[other]) for one, other in pairs)),
-        {name: loss.heads.index(name) if loss.heads else 0 for name in loss.logistic_labels},
+        tuple(counted),
+        {name: loss.heads.index(name) if loss.heads else 0 for name in loss.stacked_labels},
         features.dense_width,
         section.max_rows,
+        numeric,
     )
     with errors.located_at("pairs"):
         inputs = (*features.features, *counts.features)
@@ -88,6 +104,20 @@ def _members(
 
 def _alone(member: Member) -> Member:
     return member if isinstance(member, Ids) else Buckets(member.name, member.column, _FINE)
+
+
+def _finer(member: Member, bits: int) -> Member:
+    """Split each of a number's buckets into 2**bits. The outer ones are split for three widths of their neighbors."""
+    if isinstance(member, Ids) or not bits or len(member.edges) == 1:
+        return member
+    if not member.edges:
+        return member._replace(ignored_bits=_COARSE - bits)
+    edges, shares = np.array(member.edges), np.arange(1, 2**bits) / 2**bits
+    outer = 4**shares - 1
+    inner = edges[:-1, None] + np.diff(edges)[:, None] * shares
+    ends = edges[0] - (edges[1] - edges[0]) * outer, edges[-1] + (edges[-1] - edges[-2]) * outer
+    found = np.unique(np.concatenate([edges, inner.ravel(), *ends]).astype(np.float32))
+    return member._replace(edges=tuple(found.tolist()))
 
 
 def _check_pairs(

@@ -18,12 +18,16 @@ def decide_stacking(given: RecipeInputs) -> Decision[bool]:
     settings, loss = given.job.settings, Defaults(given.job).loss
     if settings.model.adds_evidence or not settings.model.predicts:
         return Decision(False, f"a {settings.model.kind} model does not support it", "model.kind")
+    if settings.pairs is not None and loss.stacked_labels:
+        return Decision(True, "a regression on the counts corrects the model", "pairs")
     if not loss.logistic_labels:
         # A positive follows its own fake negative, so the time since the last view reveals the label.
-        reason = "it needs the logistic loss" if loss.of_numbers else "it overfits fake negatives"
+        reason = (
+            "it needs the logistic loss or pair counts"
+            if loss.of_numbers
+            else "it overfits fake negatives"
+        )
         return Decision(False, reason, "labels" if loss.heads else "label.loss")
-    if settings.pairs is not None:
-        return Decision(True, "a regression on the counts corrects the model", "pairs")
     wanted = getattr(settings.statistics, "stacking", None)
     if wanted is not None and not given.is_loaded:
         return Decision(wanted, "the job sets it", _KEY)

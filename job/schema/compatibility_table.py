@@ -161,8 +161,9 @@ REJECTED = {
     "regression, fake negatives, only non-logistic labels": {
         "calibration": "calibration needs a label with the logistic loss"
     },
-    "regression, fake negatives, only non-logistic labels, bandit, recommender, model.kind: counting": {
-        "pair counts": "pair counts need a label with the logistic loss, and a model that is no bandit",
+    "fake negatives, only non-logistic labels, bandit, recommender, model.kind: counting": {
+        "pair counts": "pair counts need one numeric label or a label with the logistic loss, and a model that is "
+        "no bandit",
     },
     "stacking off": {
         "pair counts": "pair counts need stacking; remove pairs or statistics.stacking"

@@ -64,6 +64,8 @@ class Examples:
     numbers: The values of FeatureSpec.counted_numbers, if there are any.
     needs_inputs: False if the batch only updates state and is not used for training.
     is_scratch: Whether `batch.dense` may be overwritten, and is uninitialized where enrichers write.
+    variables: The model's dense variables, if an enricher `needs_variables`.
+    awaits_labels: Whether each numeric label arrives in a row of its own, and is NaN in all other rows.
     """
 
     batch: Batch
@@ -76,6 +78,8 @@ class Examples:
     numbers: F64 | None = None
     needs_inputs: bool = True
     is_scratch: bool = False
+    variables: Mapping[str, F32] = field(default_factory=dict)
+    awaits_labels: bool = False
     columns: dict[str, FidColumn] = field(init=False)
     dense: F32 = field(init=False)
 
@@ -139,6 +143,11 @@ class Enricher(ABC):
         def key_features(self) -> Sequence[str]: ...
         @property
         def expires(self) -> bool: ...
+
+    @property
+    def needs_variables(self) -> bool:
+        """Whether training must pass the model's dense variables in Examples."""
+        return False
 
     @property
     def id_columns(self) -> tuple[str, ...]:

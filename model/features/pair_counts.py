@@ -15,6 +15,7 @@ from trilith.model.features.enricher import Enriched, Keys
 from trilith.model.features.kernels.pair_counts import read_and_count, write_keys
 from trilith.model.features.statistic import CounterKey, Statistic
 from trilith.model.features.statistics import PAIR_SLOT
+from trilith.model.label_outliers import without_outliers
 from trilith.ps.state.label_counts import PAIRS, LabelCounts
 from trilith.ps.state.tables import state_table
 
@@ -24,12 +25,16 @@ if TYPE_CHECKING:
     from trilith.base.arrays import F32, I64, U64
     from trilith.model.features.enricher import Examples, Pull
     from trilith.model.features.statistic import Measure
+    from trilith.model.loss import NumericLoss
     from trilith.ps.table.spec import TableSpec
 
 # The number of pairs that are chosen automatically.
 MOST_PAIRS = 32
 # Each key's inputs: its log odds relative to all examples, and whether it has had a positive and a negative.
 _MEASURES: tuple[Measure, ...] = ("odds", "any positive", "any negative")
+# A numeric label counts as a share of a positive. Its last input has a prior of this many examples.
+_OF_NUMBERS: tuple[Measure, ...] = ("odds", "seen", "shrunk odds")
+_PRIOR = 16.0
 # A late action adds this much to a row's examples, because an update that starts with 0 counts as empty.
 _NEARLY_ZERO = 2.0**-30
 _Boundary = Annotated[float, bounded(ge=-1e30, le=1e30)]
@@ -106,12 +111,14 @@ class PairCounts(CountingEnricher):
     """A component that counts labels by key, where a key has one member or two.
 
     labels: The column of each counted label, by its name. first: The dense column of the first input.
+    loss: The loss of the model's only label, if that is numeric.
     """
 
     counted: tuple[tuple[Member, ...], ...]
     labels: Mapping[str, int] = field(hash=False)
     first: int
     max_rows: int
+    loss: NumericLoss | None = None
 
     table, expires, served_columns = PAIRS, False, ()
 
@@ -126,12 +133,23 @@ class PairCounts(CountingEnricher):
     @cached_property
     def features(self) -> tuple[PairCount, ...]:
         keys = [CounterKey(tuple(one.name for one in members)) for members in self.counted]
+        # A key that is counted at several resolutions needs several names.
+        finer = ["finer " * keys[:at].count(of) for at, of in enumerate(keys)]
         return tuple(
-            PairCount(of, measure, label)
+            PairCount(of, measure, (resolution + label).rstrip(" "))
             for label in self.labels
-            for of in keys
-            for measure in _MEASURES
+            for of, resolution in zip(keys, finer, strict=True)
+            for measure in (_OF_NUMBERS if self.loss else _MEASURES)
         )
+
+    @property
+    def prior(self) -> float:
+        """The argument of read_and_count()."""
+        return _PRIOR if self.loss else 0.0
+
+    @property
+    def needs_variables(self) -> bool:
+        return self.loss is not None
 
     @cached_property
     def key_features(self) -> list[str]:
@@ -187,7 +205,7 @@ class PairCounts(CountingEnricher):
             self.within(out).fill(np.nan)
         slates = np.array([0, batch.size]) if examples.slates is None else examples.slates
         amounts, added = self._amounts(examples) if is_training else rows[:0], np.zeros_like(rows)
-        read_and_count(keys.places.T, slates, amounts, rows, added, out, self.first)
+        read_and_count(keys.places.T, slates, amounts, rows, added, out, self.first, self.prior)
         return Enriched(keys.fids, rows, added) if is_training else None
 
     def _amounts(self, examples: Examples) -> F32:
@@ -195,11 +213,27 @@ class PairCounts(CountingEnricher):
         batch, views = examples.batch, True if examples.views is None else examples.views[:, None]
         labels = np.asarray(batch.labels).reshape(batch.size, -1)[:, [*self.labels.values()]]
         weights = 1 if batch.weights is None else batch.weights[:, None]
+        if self.loss is not None:
+            known = self._known(self.loss, examples)
+            labels, pending = (
+                self.loss.shares(part, known) for part in (labels, np.zeros(1, np.float32))
+            )
+            views = True if examples.awaits_labels else views
+            labels = np.where(views, labels, labels - pending)
         amounts = np.zeros((batch.size, self.width), np.float32)
         amounts[:, 1::2] = weights * (views & ~np.isnan(labels))
-        amounts[:, 2::2] = weights * np.fmax(labels, 0)
+        amounts[:, 2::2] = weights * np.nan_to_num(labels)
         amounts[:, :1] = amounts.any(axis=1, keepdims=True) * np.where(views, 1, _NEARLY_ZERO)
         return amounts
+
+    @staticmethod
+    def _known(loss: NumericLoss, examples: Examples) -> F32:
+        """Return the label statistics, which the first batch estimates from its own labels."""
+        known = examples.variables.get(loss.variable)
+        if known is not None and known[0] >= examples.batch.size:
+            return known
+        labels = without_outliers(np.asarray(examples.batch.labels))
+        return loss.known_for(labels, known)
 
     def within(self, dense: F32) -> F32:
         return dense[:, self.first : self.first + len(self.features)]

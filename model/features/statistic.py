@@ -17,7 +17,18 @@ if TYPE_CHECKING:
     from trilith.base.arrays import F32
     from trilith.model.features.rows import InputRows
 
-Measure = Literal["count", "rate", "age", "since", "mean", "odds", "any positive", "any negative"]
+Measure = Literal[
+    "count",
+    "rate",
+    "age",
+    "since",
+    "mean",
+    "odds",
+    "any positive",
+    "any negative",
+    "seen",
+    "shrunk odds",
+]
 Context = Literal["", "lead", "rank", "size"]
 # The outcome that every example has: the item was shown.
 VIEW = "view"

@@ -1,4 +1,4 @@
-"""A dense variable that holds a logistic regression on a model's logit and its numeric inputs (ADR 0097).
+"""A dense variable that holds a generalized linear model on a model's logit and its numeric inputs (ADR 0097).
 
 The regression is an extended Kalman filter with a full covariance, in information form. It keeps weighted means
 and co-moments of its terms, and solves a ridge regression after each step. Besides linear terms, it has decision
@@ -8,17 +8,19 @@ stumps (x > threshold), which are chosen by boosting on the latest examples.
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, ClassVar
+from typing import TYPE_CHECKING, ClassVar, Literal
 
 import numpy as np
 
 from trilith.ps.optimizers.kernels.quantiles import write_samples
 from trilith.ps.optimizers.kernels.stacking import (
+    INPUT,
     INPUTS,
     INTERCEPT,
     LARGEST_LOGIT,
     LOGIT,
     MEAN,
+    THRESHOLD,
     WEIGHT,
     add_to_bins,
     write_bins,
@@ -31,6 +33,7 @@ if TYPE_CHECKING:
 
     from trilith.base.arrays import F32, I64
 
+Link = Literal["logit", "identity", "log"]
 # The rows of a sample, which has one column per example. Row 1 + i belongs to row i of the variable.
 _LABEL, _IMPORTANCE, _LOGIT = 1, 0, 1 + LOGIT
 # The state starts with the number of buffered examples, the number of full buffers so far, and the sums of
@@ -39,12 +42,19 @@ _FILLED, _ROUNDS, _MASS, _TARGET, _HEAD = range(5)
 BUFFERED = 2_048
 # The examples per step, by the number of full buffers. Later steps change little, so they can be rare.
 _STEPS = (256,) * 2 + (512,) * 4 + (1_024,) * 10 + (2_048,)
+# The first of those steps is split, so that a small table is fitted too.
+FIRST_STEP = 64
 # The number of examples after which old examples fade.
 _HORIZON = 3e5
 # The prior precisions of the intercept, of the logit's weight and of a stump's weight. A linear term's
 # precision is _PER_VARIANCE times its variance plus _LEAST_VARIANCE, which makes the prior free of units.
 _OF_INTERCEPT, _OF_LOGIT, _OF_STUMP = 20.0, 20.0, 200.0
 _PER_VARIANCE, _LEAST_VARIANCE = 200.0, 0.05
+# Fewer linear terms than this share the same total prior variance, so each may be larger.
+_MANY_TERMS = 64
+# A numeric label's errors are divided by their running variance, which takes an unused cell of the variable.
+# Its lower bound keeps the sums within the precision of float32.
+_NOISE, _LEAST_NOISE = (INTERCEPT, THRESHOLD), 0.01
 # An example asks to move its logit by at most this much. Without the limit, a rare label could cause overshoot.
 _LARGEST_MOVE = 5.0
 # A curvature is large if it exceeds the mean of its step by this factor.
@@ -65,12 +75,13 @@ class StackedRegression(SampleMerger):
     described in ps.optimizers.kernels.stacking. Replicas do not receive the optimizer state.
 
     inputs: The number of inputs. linear: The indexes of the inputs that have a linear term.
-    stumps: The number of stumps, which can use any input.
+    stumps: The number of stumps, which can use any input. link: How a label's mean depends on the logit.
     """
 
     inputs: int
     linear: tuple[int, ...]
     stumps: int
+    link: Link = "logit"
 
     name: ClassVar[str] = "stacked_regression"
 
@@ -90,7 +101,7 @@ class StackedRegression(SampleMerger):
         buffer = state[-len(samples) * BUFFERED :].reshape(-1, BUFFERED)
         while samples.shape[1]:
             filled, rounds = int(state[_FILLED]), int(state[_ROUNDS])
-            step = _STEPS[min(rounds, len(_STEPS) - 1)]
+            step = _step(state)
             end = min(filled + samples.shape[1], (filled // step + 1) * step)
             buffer[:, filled:end], samples = samples[:, : end - filled], samples[:, end - filled :]
             state[_FILLED] = end % BUFFERED
@@ -108,7 +119,15 @@ class StackedRegression(SampleMerger):
 
 def examples_until_step(state: F32) -> int:
     """Return a number of further examples before which a regression with this state does not change."""
-    return _STEPS[0] - int(state[_FILLED]) % _STEPS[0]
+    step = min(_step(state), _STEPS[0])
+    return step - int(state[_FILLED]) % step
+
+
+def _step(state: F32) -> int:
+    """Return the number of examples in the current step."""
+    if not state[_ROUNDS] and state[_FILLED] < _STEPS[0]:
+        return FIRST_STEP
+    return _STEPS[min(int(state[_ROUNDS]), len(_STEPS) - 1)]
 
 
 def examples_of(values: F32, columns: I64, logits: F32, labels: F32, weights: F32 | None) -> F32:
@@ -124,7 +143,7 @@ class _Fit:
     """A view of a variable and its state. Its terms are the logit, the linear inputs and the stumps."""
 
     def __init__(self, spec: StackedRegression, weights: F32, state: F32) -> None:
-        self._variable, self._state = weights, state
+        self._variable, self._state, self._link = weights, state, spec.link
         self._stumps = weights[INPUTS + spec.inputs :]
         self._linear = np.array([LOGIT, *(INPUTS + at for at in spec.linear)])
         self._rows = np.append(self._linear, np.arange(INPUTS + spec.inputs, len(weights)))
@@ -138,11 +157,22 @@ class _Fit:
         write_centered(buffer, begin, self._rows, self._variable, x)
         return x, self._variable[INTERCEPT, WEIGHT] + self._variable[self._rows, WEIGHT] @ x
 
+    def _derivatives(self, samples: F32, logits: F32) -> tuple[F32, F32]:
+        """Return _derivatives(), which a numeric label divides by the noise. Update the estimate of the noise."""
+        errors, curvatures, found = _derivatives(samples, logits, self._link)
+        if self._link == "logit":
+            return errors, curvatures
+        # The earlier estimate is used if it is plausible. Otherwise, steps with large labels would count less.
+        before = min(max(self._variable.item(_NOISE) or found, found / 8), found * 8)
+        self._variable[_NOISE] = (before + found) / 2
+        noise = np.float32(max(before, _LEAST_NOISE))
+        return errors / noise, curvatures / noise
+
     def add(self, buffer: F32, begin: int, end: int, stride: int) -> None:
         """Linearize the examples' loss at the current weights, and add it to the sums."""
         samples = buffer[:, begin:end]
         x, corrections = self._centered(buffer, begin, end)
-        errors, curvatures = _derivatives(samples, samples[_LOGIT] + corrections)
+        errors, curvatures = self._derivatives(samples, samples[_LOGIT] + corrections)
         # A sample of the curvatures is enough. They only scale the steps, and all errors still count.
         # It holds every large one, because the error of a rare label would overshoot without its curvature.
         is_large = curvatures > _LARGE * curvatures.mean()
@@ -171,11 +201,15 @@ class _Fit:
     def solve(self) -> None:
         """Set the weights to the most probable ones."""
         mass, linear = float(self._state[_MASS]), len(self._linear)
-        matrix = self._moments.astype(np.float64)
+        used = len(self._rows) if self._stumps[:, INPUT].any() else linear
+        rows, matrix = self._rows[:used], self._moments[:used, :used].astype(np.float64)
         prior = _PER_VARIANCE * (matrix.diagonal() / max(mass, 1e-6) + _LEAST_VARIANCE)
+        prior *= min(linear / _MANY_TERMS, 1)
         prior[0], prior[linear:] = _OF_LOGIT, _OF_STUMP
+        # A heavy-tailed prior: a term that has proved strong is shrunk less, as in one step of EM.
+        prior[1:] /= 1 + prior[1:] * self._variable[rows[1:], WEIGHT] ** 2
         matrix[np.diag_indices_from(matrix)] += prior
-        self._variable[self._rows, WEIGHT] = np.linalg.solve(matrix, self._with_target)
+        self._variable[rows, WEIGHT] = np.linalg.solve(matrix, self._with_target[:used])
         self._variable[INTERCEPT, WEIGHT] = self._state[_TARGET] / (mass + _OF_INTERCEPT)
 
     def grow(self, samples: F32) -> None:
@@ -186,27 +220,41 @@ class _Fit:
         )
         use = self._stumps[:, WEIGHT] ** 2 * (self._moments.diagonal()[linear:] + _OF_STUMP)
         weakest = np.argsort(use, kind="stable")[:_ADDED]
-        for at, (row, threshold, mean) in zip(weakest, _boosted(samples, logits), strict=False):
+        stumps = _boosted(samples, *self._derivatives(samples, logits))
+        for at, (row, threshold, mean) in zip(weakest, stumps, strict=False):
             self._stumps[at] = 0, mean, INPUTS + row, threshold
             term = linear + at
             self._with_target[term] = self._moments[term] = self._moments[:, term] = 0
         self.solve()
 
 
-def _derivatives(samples: F32, logits: F32) -> tuple[F32, F32]:
-    """Return each example's weighted error (label minus prediction) and the curvature of its loss.
+def _derivatives(samples: F32, logits: F32, link: Link) -> tuple[F32, F32, float]:
+    """Return each example's weighted error (label minus prediction) and curvature, and the errors' dispersion.
 
     The weights are scaled to sum to the effective sample size, so that their unit does not weaken the prior.
     """
     weights = samples[_IMPORTANCE].astype(np.float64)
     weights *= weights.sum() / (weights @ weights or 1.0)
-    predictions = 0.5 + 0.5 * np.tanh(0.5 * logits.astype(np.float64))
-    errors = samples[_LABEL] - predictions
-    curvatures = np.maximum(predictions * (1 - predictions), np.abs(errors) / _LARGEST_MOVE)
-    return (weights * errors).astype(np.float32), (weights * curvatures).astype(np.float32)
+    predictions = logits.astype(np.float64)
+    if link == "identity":
+        errors, curvatures = samples[_LABEL] - predictions, np.ones_like(predictions)
+    else:
+        if link == "log":
+            predictions = curvatures = np.exp(predictions.clip(-LARGEST_LOGIT, LARGEST_LOGIT))
+        else:
+            predictions = 0.5 + 0.5 * np.tanh(0.5 * predictions)
+            curvatures = predictions * (1 - predictions)
+        errors = samples[_LABEL] - predictions
+        curvatures = np.maximum(curvatures, np.abs(errors) / _LARGEST_MOVE)
+    dispersion = float(weights @ errors**2 / (weights @ curvatures or 1.0))
+    return (
+        (weights * errors).astype(np.float32),
+        (weights * curvatures).astype(np.float32),
+        dispersion,
+    )
 
 
-def _boosted(samples: F32, logits: F32) -> Iterator[tuple[int, float, float]]:
+def _boosted(samples: F32, errors: F32, curvatures: F32) -> Iterator[tuple[int, float, float]]:
     """Yield stumps by gradient boosting, each as its input, its threshold and the share of values above it."""
     values, n = samples[1 + INPUTS :], samples.shape[1]
     thresholds = np.sort(values[:, ::_THINNING], axis=1)
@@ -223,7 +271,6 @@ def _boosted(samples: F32, logits: F32) -> Iterator[tuple[int, float, float]]:
         running = sums[:, :_BINS].cumsum(axis=1)
         return running[:, :-1], running[:, -1:] - running[:, :-1]
 
-    errors, curvatures = _derivatives(samples, logits)
     is_allowed = np.minimum(*sides(np.ones(n, np.float32))) >= _LEAST_SIDE
     lower, upper = (mass + _PENALTY for mass in sides(curvatures))
     while True:

@@ -42,7 +42,7 @@ def test_learn_one_selects_pairs_from_its_first_records(table, monkeypatch):
     [
         {"kind": "fm"},
         {"model": {"kind": "logistic"}},
-        {"loss": "squared"},
+        {"loss": "fake_negative_weighted"},
         {"loss": "fake_negative_weighted"},
         {"weight": "w"},
         {"bandit": {"item": "item"}},

@@ -26,7 +26,11 @@ LOG = [
 PAIRED = {"features": [USER, ITEM], "model": {"kind": "logistic"}, "pairs": "auto"}
 NUMBER = {"name": "item", "kind": "numeric", "transform": "sqrt"}
 STORED = {"name": "size", "kind": "numeric", "column": "item", "attribute_of": "item"}
+SQUARED = {"column": "click", "loss": "squared"}
 SHAPES = {
+    "regression on shards": {"label": SQUARED, "train": {"shards": 2, "batch_size": 250}},
+    "regression on slates": {"label": SQUARED, "slates": {"column": "page"}, "statistics": "auto"},
+    "delayed amounts": {"label": {"column": "click", "loss": "poisson", "delay": "1m"}},
     "no time": {"event_time": None},
     "shards": {"train": {"shards": 2}},
     "batches": {"train": {"grain": "batch"}},
@@ -52,7 +56,12 @@ def mean_error(job):
     result = run("score", job, job.with_name("log.jsonl"), "--out", out)
     assert result.exit_code == 0, result.output
     pairs = zip(rows(out), LOG, strict=True)
-    return np.mean([abs(float(row["probability"]) - one["click"]) for row, one in pairs])
+    return np.mean(
+        [
+            abs(float(row.get("probability") or row["prediction"]) - one["click"])
+            for row, one in pairs
+        ]
+    )
 
 
 @pytest.mark.parametrize("name", SHAPES)
@@ -72,18 +81,22 @@ def test_a_store_adopts_pair_counts_and_keeps_them_through_resharding(tmp_path):
     assert mean_error(paired_job(tmp_path, pairs="off")) > 0.45
 
 
-def test_a_restart_gives_the_same_model(tmp_path):
-    whole, _ = train(paired_job(tmp_path, store=None))
-    train(paired_job(tmp_path, LOG[:1_250]))
-    assert train(paired_job(tmp_path))[0] == whole
+@pytest.mark.parametrize("changes", [{}, {"label": SQUARED}], ids=["clicks", "regression"])
+def test_a_restart_gives_the_same_model(tmp_path, changes):
+    whole, _ = train(paired_job(tmp_path, store=None, **changes))
+    train(paired_job(tmp_path, LOG[:1_250], **changes))
+    assert train(paired_job(tmp_path, **changes))[0] == whole
 
 
-def test_several_workers_share_the_counts(tmp_path):
+@pytest.mark.parametrize("changes", [{}, {"label": SQUARED}], ids=["clicks", "regression"])
+def test_several_workers_share_the_counts(tmp_path, changes):
     for at in range(2):
         (tmp_path / f"part{at}.jsonl").write_text("".join(f"{json.dumps(x)}\n" for x in LOG[at::2]))
     source = {"format": "jsonl", "path": "part*.jsonl"}
     trilith.Job(
-        job := paired_job(tmp_path, source=source, train={"workers": 2, "active_workers": "all"})
+        job := paired_job(
+            tmp_path, source=source, train={"workers": 2, "active_workers": "all"}, **changes
+        )
     ).train()
     assert mean_error(job) < 0.2
 

@@ -308,16 +308,19 @@ def numbers(column: Any, loss: str) -> tuple[list[float], dict[int, str]]:
 
 
 def test_labels_of_numbers_are_those_that_the_loss_can_use() -> None:
-    column = pa.array(["2.5", "-1", "two", "", None, "nan", "inf", "1e12", "0"])
+    column = pa.array(["2.5", "-1", "two", "", None, "nan", "inf", "1e16", "0"])
     reasons = {
         2: "label 'x' is not a finite number",
         **dict.fromkeys([3, 4, 5], "label 'x' is missing"),
         6: "label 'x' is not a finite number",
-        7: "label 'x' is beyond 1e9",
+        7: "label 'x' is beyond 1e+15",
     }
     assert numbers(column, "squared") == ([2.5, -1.0, *[0.0] * 7], reasons)
     for loss in ("poisson", "weighted_logistic"):
-        negative = {1: f"label 'x' is negative, which {loss} loss cannot use"}
+        negative = {
+            1: f"label 'x' is negative, which {loss} loss cannot use",
+            7: "label 'x' is beyond 1e+12",
+        }
         assert numbers(column, loss) == ([2.5, *[0.0] * 8], reasons | negative)
 
 

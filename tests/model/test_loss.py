@@ -7,9 +7,8 @@ from typing import TYPE_CHECKING
 import numpy as np
 import pytest
 
-from trilith.model.labels import LARGEST_LABEL
 from trilith.model.loss import LOSSES, sigmoid
-from trilith.ps.gradients import check_gradient
+from trilith.ps.gradients import check_push
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
@@ -96,7 +95,7 @@ def test_an_absurd_label_leaves_what_is_known_of_all_within_what_shards_take() -
     for loss in LOSSES.values():
         if loss.of_numbers:
             labels = np.ones(256, np.float32)
-            labels[7] = LARGEST_LABEL
+            labels[7] = loss.largest_label
             known = np.zeros(loss.known_shape().shape, np.float32)
             found = loss.observed(labels, None, np.zeros(256, np.float32), known)
-            check_gradient(loss.name, found)
+            check_push({}, {loss.variable: found})

@@ -9,6 +9,7 @@ import numpy as np
 import pyarrow.types as pt
 
 from trilith.job.recipe.intercept import intercept_for
+from trilith.model.loss import LOSSES
 from trilith.model.missing import USUAL
 from trilith.tools.init.columns import ITEM_WORDS, USER_WORDS, Profile, vocabulary
 from trilith.tools.init.drafter import Draft, Drafter, LeftOut, Options
@@ -81,7 +82,7 @@ def draft_job(path: str, options: Options) -> Draft:
 def with_pairs(draft: Draft) -> Draft:
     """Add pair counts to a draft whose features are final, if its model supports them."""
     loss = draft.sections.get("label", {}).get("loss", "logistic")
-    if draft.label is None or loss != "logistic" or "bandit" in draft.sections:
+    if draft.label is None or not LOSSES[loss].stacked_labels or "bandit" in draft.sections:
         return draft
     records = draft.sample.records
     columns = dict(zip(records.schema.names, records.columns, strict=True))
@@ -206,6 +207,8 @@ class _LabelDrafter(Drafter):
             self._sections["statistics"] = "auto"
             self._reasons["statistics"] = "recent views and clicks help to rank a slate"
             kind, reason = "deepfm", "hidden layers combine statistics"
+        elif LOSSES[(self._label.section or {}).get("loss", "logistic")].of_numbers:
+            kind, reason = "fm", "with pair counts, it learns curves and interactions in one pass"
         elif dense and is_large:
             kind, reason = "deepfm", "hidden layers combine numeric features"
         elif len(features) - dense > 1:

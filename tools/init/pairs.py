@@ -38,7 +38,7 @@ def select_pairs(
 ) -> str | dict[str, Any]:
     """Return the value of the job key `pairs` for these entries of `features`.
 
-    column_of: Returns an Arrow column of the sample, or None. labels: 0, 1 or NaN for each sampled row.
+    column_of: Returns an Arrow column of the sample, or None. labels: A number or NaN for each sampled row.
     """
     entries = [one for one in entries if one["kind"] in _KINDS and one["name"] != INTERCEPT]
     entries = [one for one in entries if one.get("in_requests") is None]
@@ -63,9 +63,18 @@ def select_pairs(
             boundaries[name] = edges
     if all_fit:
         return {"boundaries": boundaries} if boundaries else "auto"
-    pairs = _best_pairs([one["name"] for one in entries], groups, labels[rows])
+    pairs = _best_pairs([one["name"] for one in entries], groups, _ranks(labels[rows]))
     boundaries = {name: boundaries[name] for pair in pairs for name in pair if name in boundaries}
     return {"of": [*map(list, pairs)], **({"boundaries": boundaries} if boundaries else {})}
+
+
+def _ranks(labels: F64) -> F64:
+    """Return numeric labels as their ranks, so that no outlier decides. Binary labels stay as they are."""
+    ordered = np.sort(labels[np.isfinite(labels)])
+    if np.isin(ordered, (0, 1)).all():
+        return labels
+    ranks = np.searchsorted(ordered, labels) + np.searchsorted(ordered, labels, "right")
+    return np.where(np.isfinite(labels), ranks / (2 * len(ordered)), np.nan)
 
 
 def _boundaries(numbers: F64) -> list[float]:

@@ -15,6 +15,7 @@ from trilith.job.recipe.intercept import intercept_for
 from trilith.job.schema.job_file import without_ranges
 from trilith.model.arrow import is_list, plain
 from trilith.model.labels import binary_labels
+from trilith.model.loss import LOSSES
 from trilith.model.missing import USUAL
 from trilith.model.numbers import numbers_of
 from trilith.tools.init.columns import Profile
@@ -109,8 +110,9 @@ def with_kinds(
                 attributes = [*keys["bandit"].get("attributes", ()), name]
                 keys = {**keys, "bandit": {**keys["bandit"], "attributes": attributes}}
     if keys.get("pairs") == "auto":
-        binary = None if target is None else binary_labels(labels, label.get("positive_if"))[0]
-        keys = {**keys, "pairs": select_pairs(found, column_of, binary)}
+        if target is not None and not LOSSES[label.get("loss", "logistic")].of_numbers:
+            target = binary_labels(labels, label.get("positive_if"))[0]
+        keys = {**keys, "pairs": select_pairs(found, column_of, target)}
     return {**({"missing": [*sorted(blanks), *USUAL]} if blanks else {}), **keys, "features": found}
 
 

@@ -287,12 +287,14 @@ def _prepared(
             if batch.size
             else None
         )
+        # An unknown label counts as no click. A number has no such default.
+        blank = np.nan if features.pairs and features.pairs.loss else 0.0
         if seen is not None and labeled is not None:
-            seen = _as_arrived(seen, labeled, good.event_ts_us)
+            seen = _as_arrived(seen, labeled, good.event_ts_us, blank)
         if counters is not None and features.counts_actions:
             seen = _with_counters(seen, good, counters, examples)
         elif seen is not None and not are_adjacent(seen.groups):
-            seen = _read_before_counted(seen)
+            seen = _read_before_counted(seen, blank)
         if seen is not None and features.drawn is not None:
             # A drawn negative repeats the attributes of an old record, or those of another item.
             seen = seen._replace(stores=np.asarray(seen.batch.labels) > 0)
@@ -305,10 +307,12 @@ def _prepared(
     return prepared if arrivals is None else _only_labeled(prepared, arrivals)
 
 
-def _as_arrived(seen: CountedExamples, labeled: Bool, arrived_us: I64) -> CountedExamples:
+def _as_arrived(
+    seen: CountedExamples, labeled: Bool, arrived_us: I64, blank: float
+) -> CountedExamples:
     """Count a view when an example is shown, and its outcomes when its label arrives, as the joiner does."""
     labels, numbers = np.array(seen.batch.labels), seen.numbers
-    labels[~labeled] = 0
+    labels[~labeled] = blank
     return seen._replace(
         batch=replace(seen.batch, labels=labels, event_ts_us=arrived_us),
         numbers=None if numbers is None else np.where(labeled[:, None], numbers, np.nan),
@@ -415,7 +419,7 @@ def _with_updates(seen: CountedExamples | None, updates: CountedExamples) -> Cou
     )
 
 
-def _read_before_counted(seen: CountedExamples) -> CountedExamples:
+def _read_before_counted(seen: CountedExamples, blank: float) -> CountedExamples:
     """Duplicate each example, so that interleaved slates see statistics as of the slate's start.
 
     One copy reads the counts where its slate begins, and the other updates them in stream order.
@@ -427,7 +431,7 @@ def _read_before_counted(seen: CountedExamples) -> CountedExamples:
     twice = select(batch, rows)
     twice.event_ts_us[~is_counted] = batch.event_ts_us[first[slate]][rows[~is_counted]]
     if twice.labels is not None:
-        twice.labels[~is_counted] = 0
+        twice.labels[~is_counted] = blank
     numbers = seen.numbers
     return CountedExamples(
         twice,

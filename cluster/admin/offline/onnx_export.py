@@ -70,7 +70,13 @@ def _pair_keys(pairs: PairCounts, file: str) -> dict[str, Any]:
         for key in ((), *pairs.counted)
     ]
     keys = [*zip(pairs.key_rules.prefixes.tolist(), members, strict=True)]
-    return {"file": file, "first": pairs.first, "width": pairs.width, "keys": keys}
+    return {
+        "file": file,
+        "first": pairs.first,
+        "width": pairs.width,
+        "keys": keys,
+        "prior": pairs.prior,
+    }
 
 
 def _inputs(plan: Plan, width: int, files: dict[str, str]) -> dict[str, Any]:

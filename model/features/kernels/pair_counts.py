@@ -46,13 +46,21 @@ def write_keys(
 @called_with(matrices="places amounts rows added out")
 @kernel
 def read_and_count(
-    places: I64, slates: I64, amounts: F32, rows: F32, added: F32, out: F32, first: Int
+    places: I64,
+    slates: I64,
+    amounts: F32,
+    rows: F32,
+    added: F32,
+    out: F32,
+    first: Int,
+    prior: float,
 ) -> None:
     """Write each slate's inputs from the counts before it, and then count its examples.
 
     places: int64[n, k], indexes of `rows` (see ps.state.label_counts). Key 0 is shared by all examples.
     amounts: float32[n, width], each example as a row, or empty to count nothing. added: Gets only these amounts.
     out: float32[n, any]. From column `first` on, NaN is replaced with three inputs per label and further key.
+    prior: If not 0, the last two are whether the key was seen, and its odds with a prior of this many examples.
     """
     width = rows.shape[1]
     for slate in range(len(slates) - 1):
@@ -63,18 +71,22 @@ def read_and_count(
                 unit = weight / examples if weight > 0 else 1.0  # the mean sample weight
                 rate = (min(rows[whole, total + 1], weight) / unit + 0.5) / (weight / unit + 1)
                 for key in range(1, places.shape[1]):
-                    positives = rows[places[i, key], total + 1] / unit
+                    positives = max(rows[places[i, key], total + 1] / unit, 0.0)
                     negatives = max(rows[places[i, key], total] / unit - positives, 0.0)
                     if math.isnan(out[i, column]):
                         odds = (rate + positives) * (1 - rate) / ((1 - rate + negatives) * rate)
                         out[i, column] = math.log(np.float32(odds))
                         out[i, column + 1] = positives > _ROUNDING
                         out[i, column + 2] = negatives > _ROUNDING
+                        if prior:
+                            odds = (prior + positives / rate) / (prior + negatives / (1 - rate))
+                            out[i, column + 1] = positives + negatives > _ROUNDING
+                            out[i, column + 2] = math.log(np.float32(odds))
                     column += 3
         for i in range(slates[slate], min(slates[slate + 1], len(amounts))):
             for word in range(width):
                 amount = amounts[i, word]
-                if amount > 0:
+                if amount != 0:
                     for key in range(places.shape[1]):
                         rows[places[i, key], word] += amount
                         added[places[i, key], word] += amount

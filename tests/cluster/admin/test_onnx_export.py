@@ -52,6 +52,15 @@ JOBS = {
         },
     },
     "fm of numbers": {"model": FM, "label": {"column": "spent", "loss": "squared"}},
+    **{
+        f"{loss} with pair counts": {
+            "features": PLAIN,
+            "model": FM,
+            "label": {"column": "spent", "loss": loss},
+            "pairs": {"of": [["price", "age"], ["user", "item"]], "boundaries": {"age": [0, 3]}},
+        }
+        for loss in ("squared", "poisson")
+    },
     "deepfm of ids alone": {"features": [USER, ITEM], "model": DEEP, "train": {"shards": 2}},
     "deepfm, calibrated": {
         "features": PLAIN,

@@ -83,3 +83,10 @@ def test_boundaries_ignore_invalid_numbers_and_divide_those_beside_a_frequent_va
     assert 0 < found["amount"][0] <= 1
     assert 0 < found["flag"][0] < 0.26
     assert "empty" not in found
+
+
+def test_a_product_is_found_for_a_numeric_label_despite_an_outlier(rng):
+    first, second = rng.normal(size=(2, ROWS))
+    labels = first * second
+    labels[5] = 1e9
+    assert {*selected(noise(rng, 20) | {"a": first, "b": second}, labels)["of"][0]} == {"a", "b"}

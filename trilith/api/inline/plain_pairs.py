@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import math
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, cast
 
 import numpy as np
 
 from trilith.base.jit.direct import compiled_for
+from trilith.model.batch import Inputs
 from trilith.model.features.kernels.pair_counts import read_and_count, write_keys
 from trilith.model.stacking import STACKING
 from trilith.ps.kernels.pull import pull
@@ -18,10 +19,13 @@ from trilith.ps.state.kernels.label_counts import add_counts
 from trilith.ps.table.arrays import scratch
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Mapping
 
     from trilith.base.arrays import F32, U64
+    from trilith.model.batch import Batch
     from trilith.model.features import FeatureSpec
+    from trilith.model.loss import NumericLoss
+    from trilith.model.pipeline import Pipeline
     from trilith.ps.example_push import ShardSteps
     from trilith.ps.shard import Shard
 
@@ -52,7 +56,15 @@ class PlainPairs:
             _bound(write_keys, *arguments),
             _bound(pull, table.reading, table.layout, table.policies, keys, rows.ravel(), *buffers),
             _bound(
-                read_and_count, places, np.arange(2), rows[:0], rows, rows, numbers, counts.first
+                read_and_count,
+                places,
+                np.arange(2),
+                rows[:0],
+                rows,
+                rows,
+                numbers,
+                counts.first,
+                counts.prior,
             ),
         ]
         self._columns, self._logit = np.arange(numbers.shape[1]), np.zeros(1, np.float32)
@@ -65,7 +77,7 @@ class PlainPairs:
         self._count, self._max_rows = partial(add, *fixed), counts.max_rows
         self._event_ts_us, self._now_s = -math.inf, 0
         # The regression changes only every few hundred examples, so they are sent to it together.
-        self._pending: list[tuple[bytes, float, float]] = []
+        self._pending: list[Any] = []
         # The latest record that was read, and its results.
         self._given, self._record = numbers[0, : counts.first].data, b""
         self._prediction: float | None = None
@@ -101,32 +113,72 @@ class PlainPairs:
 
     def learn(self, prediction: float, label: float, event_ts_us: int) -> float:
         """Train on the record after the core has, and return the corrected prediction from before that."""
-        found, self._record = self.corrected(prediction), b""
+        found = self.corrected(prediction)
+        self._pending.append((self._numbers.tobytes(), self._core_logit, label))
+        self._add(self._positive if label else self._negative, event_ts_us)
+        return found
+
+    def _add(self, amounts: F32, event_ts_us: int) -> None:
+        """Count the record, which is already pending."""
+        self._record = b""
         if event_ts_us > self._event_ts_us:
             self._event_ts_us = event_ts_us
             if (now_s := self._steps.now_s) != self._now_s:
                 self._rows.advance_clock(now_s)
                 self._now_s = now_s
-        amounts = self._positive if label else self._negative
         rows, keys = self._rows, self._keys
         if rows.is_closed:  # all keys get the same amounts
             keys = keys[rows.accepted(keys)]
         self._count(rows.epoch, keys, amounts, self._max_rows, self._now_s, self._removed)
-        self._pending.append((self._numbers.tobytes(), self._core_logit, label))
         if len(self._pending) == self._until_step:
             self.flush()
-        return found
 
     def flush(self) -> None:
         """Send the pending examples to the regression, and prepare for the next ones."""
         pending, self._pending = self._pending, []
         if pending:
-            numbers, *others = zip(*pending, strict=True)
-            values = np.frombuffer(bytearray().join(numbers), np.float32).reshape(len(pending), -1)
-            logits, labels = np.array(others, np.float32)
-            self._steps.apply({STACKING: examples_of(values, self._columns, logits, labels, None)})
+            self._steps.apply({STACKING: self._samples(pending)})
         self._until_step = examples_until_step(self._steps.dense_state(STACKING))
         self._removed = self._rows.room_for_removals(3 * len(self._keys) * self._until_step)
+
+    def _samples(self, pending: list[Any]) -> F32:
+        numbers, *others = zip(*pending, strict=True)
+        values = np.frombuffer(bytearray().join(numbers), np.float32).reshape(len(pending), -1)
+        logits, labels = np.array(others, np.float32)
+        return examples_of(values, self._columns, logits, labels, None)
+
+
+class NumericPairs(PlainPairs):
+    """PlainPairs for a numeric label, which runs the model's own stage on `batch`."""
+
+    def __init__(
+        self, model: Pipeline, batch: Batch, dense: Mapping[str, F32], *given: Any
+    ) -> None:
+        super().__init__(*given)
+        self._loss, [self._stage] = cast("NumericLoss", model.loss), model.corrections
+        # The stage needs the label statistics from before the core trains on the record.
+        self._known = dense[self._loss.variable]
+        self._before = self._known.copy()
+        self._given_to_stage = Inputs(batch, {}, {}, {**dense, self._loss.variable: self._before})
+
+    def read(self) -> None:
+        self._before[:] = self._known
+        super().read()
+
+    def corrected(self, prediction: float) -> float:
+        self._logit[:] = self._loss.logits_of(np.array([prediction], np.float32))
+        return self._loss.predictions(self._stage.apply(self._logit, self._given_to_stage)).item()
+
+    def learn(self, prediction: float, label: float, event_ts_us: int) -> float:
+        found, given = self.corrected(prediction), self._given_to_stage
+        self._pending.append(self._stage.update(self._logit, given.batch, given.dense)[STACKING])
+        labels = np.array([label], np.float32)
+        self._positive[2::3] = self._loss.shares(labels, self._loss.known_for(labels, self._before))
+        self._add(self._positive, event_ts_us)
+        return found
+
+    def _samples(self, pending: list[Any]) -> F32:
+        return np.concatenate(pending, axis=1)
 
 
 def _bound(kernel: Any, *arguments: object) -> Callable[[], object]:

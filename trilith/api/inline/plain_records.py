@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from trilith.api.inline.plain_pairs import PlainPairs
+from trilith.api.inline.plain_pairs import NumericPairs, PlainPairs
 from trilith.base.jit.direct import compiled_for
 from trilith.model.batch import Batch
 from trilith.model.candidates import Candidates
@@ -23,7 +23,8 @@ from trilith.model.features.pair_counts import PairCount
 from trilith.model.fids import IDENTITY_BITS, identity_of
 from trilith.model.flatten import Flat
 from trilith.model.floor import FLOOR
-from trilith.model.labels import LARGEST_LABEL, USUAL_ENCODING, LabelSpec
+from trilith.model.label_outliers import SEEN, extremes_name, is_ordinary, limit_outliers
+from trilith.model.labels import USUAL_ENCODING, LabelSpec
 from trilith.model.loss import finite_predictions
 from trilith.model.missing import USUAL_MISSING
 from trilith.model.pipeline import Pipeline
@@ -42,6 +43,7 @@ if TYPE_CHECKING:
     from trilith.ps.example_push import ShardSteps
     from trilith.worker.learners import Learner
 
+_EXTREMES = extremes_name()
 _NUMBERS = frozenset({int, float, bool, np.int64, np.int32, np.float64, np.float32, np.bool_})
 _identity_of_text = lru_cache(maxsize=1 << 16)(identity_of)
 
@@ -134,11 +136,15 @@ class PlainRecords:
         label: Any = record.get(self._label)
         if type(label) not in _NUMBERS or not self._read(record):
             return None
-        if not (0 <= label <= LARGEST_LABEL if self._loss.of_numbers else label in self._binary):
+        loss = self._loss
+        least = 0 if loss.is_of_amounts else -loss.largest_label
+        if not (least <= label <= loss.largest_label if loss.of_numbers else label in self._binary):
             return None
         self._label_cell[0] = label
         steps = self._steps or self._begin()
-        updates: dict[str, F32] = {}
+        updates = self._limit_label() if loss.of_numbers else {}
+        if updates is None:
+            return None
         if self._numbers:
             self._example.inputs[:] = self._model.prepare(self._batch.dense, self._dense, updates)
         if self._pairs is None:
@@ -147,6 +153,16 @@ class PlainRecords:
             self._pairs.read()
             found = self._pairs.learn(steps.learn(event_ts_us, updates), label, event_ts_us)
         return found, self._floored(found, label, 1.0) if self._model.floors else found
+
+    def _limit_label(self) -> dict[str, F32] | None:
+        """Limit a numeric label, and return the updates of the dense variables, or None if it is skipped."""
+        extremes = self._dense[_EXTREMES]
+        if is_ordinary(self._label_cell[0], extremes):
+            extremes[0, SEEN] += 1
+            return {}
+        limited, updates = limit_outliers(self._batch, self._loss, self._dense)
+        self._example.labels[:] = limited.labels
+        return updates if limited.weights is None else None
 
     def _floored(self, prediction: float, label: float, weight: float) -> float:
         self._cells[PREDICTION], self._cells[LABEL], self._cells[WEIGHT] = prediction, label, weight
@@ -167,7 +183,11 @@ class PlainRecords:
         self._dense = {name: self._steps.dense_weights(name) for name in self._variables}
         if self._features.pairs is not None:
             record = self._fids, self._batch.dense
-            self._pairs = PlainPairs(self._features, self._shard, self._steps, *record)
+            given = self._features, self._shard, self._steps, *record
+            if self._loss.of_numbers:
+                self._pairs = NumericPairs(self._model, self._batch, self._dense, *given)
+            else:
+                self._pairs = PlainPairs(*given)
         return self._steps
 
     def _read(self, record: Mapping[str, Any]) -> bool:

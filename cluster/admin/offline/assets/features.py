@@ -128,9 +128,14 @@ def _pair_counts(example, numbers):
         )
         rate = (min(hits, weight) + 0.5) / (weight + 1)
         for total, positives in keys:
-            negatives = max(total - positives, 0)
-            odds = math.log1p(positives / rate) - math.log1p(negatives / (1 - rate))
-            found += [odds, positives > 1e-3, negatives > 1e-3]
+            positives = max(positives, 0)
+            negatives, prior = max(total - positives, 0), INPUTS["pairs"]["prior"]
+            above, below = positives / rate, negatives / (1 - rate)
+            found.append(math.log1p(above) - math.log1p(below))
+            if prior:  # a numeric label
+                found += [positives + negatives > 1e-3, math.log((prior + above) / (prior + below))]
+            else:
+                found += [positives > 1e-3, negatives > 1e-3]
     return found
 
 
