@@ -43,7 +43,6 @@ def test_learn_one_selects_pairs_from_its_first_records(table, monkeypatch):
         {"kind": "fm"},
         {"model": {"kind": "logistic"}},
         {"loss": "fake_negative_weighted"},
-        {"loss": "fake_negative_weighted"},
         {"weight": "w"},
         {"bandit": {"item": "item"}},
         {"negatives": {"draw": {"columns": ["item"]}}},
