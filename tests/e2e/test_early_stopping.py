@@ -11,7 +11,7 @@ import pyarrow.parquet as pq
 import pytest
 import yaml
 
-from trilith import Model
+from trilith import DataWarning, Model
 from trilith.base.clock import SystemClock
 from trilith.cluster.fleet.local.run import LocalRun
 from trilith.cluster.verdict import verdict_on
@@ -115,6 +115,16 @@ def test_a_repeated_table_suspends_the_verdict_until_new_rows_test_the_model(key
     assert trained.metrics["verdict"].startswith("The model may be overfitted")
     assert trained.partial_fit(learnable(20, ROWS)).metrics["verdict_good"] is None
     assert trained.partial_fit(learnable(2_000, ROWS)).metrics["verdict_good"]
+
+
+@pytest.mark.filterwarnings("error:the model may be overfitted")
+def test_a_loop_of_epochs_gets_one_warning():
+    trained = model()
+    for _ in range(3):
+        trained.partial_fit(learnable())
+    with pytest.warns(DataWarning, match="may be overfitted"):
+        trained.partial_fit(learnable())
+    trained.partial_fit(learnable())
 
 
 def test_no_label_is_called_better_after_unchecked_passes():

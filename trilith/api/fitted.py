@@ -26,7 +26,7 @@ from trilith.api.progress_line import progress_line
 from trilith.base.clock import SystemClock
 from trilith.base.errors import SpecError, TrilithError
 from trilith.base.interrupts import deferred_interrupts
-from trilith.cluster.verdict import unreliable
+from trilith.cluster.verdict import OVERFITTED, unreliable
 from trilith.ingest.errors import RecordsError
 from trilith.ingest.joiner.spec import REQUEST
 from trilith.ingest.sources.memory import MemorySource
@@ -55,6 +55,8 @@ if TYPE_CHECKING:
 _FIRST_RECORDS, _MOST_REVISIONS = 1_000, 10
 _INFERRED = ("features", "pairs", "bandit")
 _MEMORY_CHECK_CALLS = 256
+# The verdict reports any unchecked extra pass, and partial_fit also warns after this many.
+_RISKY_PASSES = 3
 
 _NO_DELAY = "a label delay ends with each call; pass a table that spans much more than the delay"
 
@@ -300,7 +302,7 @@ class Fitted:
         for note in (*plan.warnings, *notes):
             self._warn_once(note)
         before, reasons, late = ledger.examples, ledger.quarantine.reasons, ledger.late
-        retimed, began_us = ledger.retimed, engine.event_ts_us
+        retimed, began_us, unchecked = ledger.retimed, engine.event_ts_us, ledger.metrics.unchecked
         with one_blas_thread(), progress_line(lambda: ledger.examples - before) as show:
 
             def between_batches() -> None:
@@ -314,6 +316,10 @@ class Fitted:
         delay_us = (plan.train.delay and plan.train.delay.delay_us) or 0
         is_short = 0 < engine.event_ts_us - began_us < delay_us
         self.check_metrics(ignores_delay=is_short and not is_resumed)
+        metrics = ledger.metrics
+        has_repeated = metrics.unchecked > unchecked and plan.train.early_stopping and not is_first
+        if has_repeated and metrics.unchecked >= _RISKY_PASSES * metrics.totals().examples:
+            self._warn_once(f"the model may be overfitted: {OVERFITTED}")
         self.check_memory()
         if new := ledger.retimed - retimed:
             warn(f"{new:,} records are far ahead in time, and were given their neighbors' time")

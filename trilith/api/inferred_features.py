@@ -92,7 +92,7 @@ def with_kinds(
         if keys.get("bandit") and name == "position" and column is not None:
             guess |= {"in_requests": 0} if pt.is_integer(column.type) else {}
         found.append({"name": entry.get("name"), **({} if "kind" in entry else guess), **entry})
-        if "column" not in entry and name in names and without_ranges(name) != name:
+        if "column" not in entry and without_ranges(str(name)) != name and name in names:
             found[-1] |= {"name": without_ranges(name), "column": name}
     for note in filter(None, notes):
         warn(f"{', '.join(notes[note])}: {note}; to choose, list the kinds in `features`")
