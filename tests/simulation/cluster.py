@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from contextlib import contextmanager, suppress
-from dataclasses import dataclass, field, replace
+from contextlib import contextmanager
+from dataclasses import replace
 from functools import partial
 from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any
@@ -13,6 +13,7 @@ import pytest
 from tests.simulation.challenger import Challenger
 from tests.simulation.clients import CoordinatorClient, ShardClient, ShardPortClient
 from tests.simulation.environment import simulation
+from tests.simulation.fleet import Fleet
 from tests.simulation.guard import ScriptedGuard, settings_of
 from tests.simulation.network import Network
 from tests.simulation.scheduler import Process
@@ -23,7 +24,6 @@ from trilith.base.errors import JobBusyError, PsError, SpecError, StoreInUseErro
 from trilith.cluster.admin.job_target import JobTarget
 from trilith.cluster.coordinator import checkpoint_store, holds, ownership, trainers
 from trilith.cluster.coordinator.coordinator import Coordinator
-from trilith.cluster.coordinator.operation_tracker import NO_REPORTER
 from trilith.cluster.coordinator.operations import retirement
 from trilith.cluster.coordinator.operations.retirement import Retirement
 from trilith.cluster.coordinator.parallelism import WorkerLimit
@@ -36,67 +36,21 @@ from trilith.ps.store.catalog import CheckpointCatalog
 from trilith.ps.store.lease import LEASE_S
 from trilith.ps.store.maintenance import MaintenancePolicy
 from trilith.ps.store.settings import CompactSection, KeepSection, StoreSection
-from trilith.ps.store.tasks import run_in_place
 from trilith.serving import replica_process
 from trilith.serving.server import model_set
 from trilith.serving.server.request_counts import RequestCounts
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Mapping, Sequence
+    from collections.abc import Callable, Iterator
 
     from tests.simulation.scheduler import Scheduler
-    from trilith.cluster.coordinator.operation_tracker import WaitReporter
+    from tests.simulation.settings import Setup
     from trilith.ps.routing_table import Leader
-    from trilith.ps.store.location import Location
     from trilith.ps.store.resume import ResumeSpec
-    from trilith.ps.store.tasks import StoreTask
     from trilith.serving.predict.predictor import Predictor
     from trilith.serving.server.traffic_split import TrafficSplit
 
 _RETRY_S = 2.0
-_POLL_S = 0.1
-_DRAIN_S = 0.3
-_LATE_TASK_S = 1.5
-
-
-@dataclass(frozen=True)
-class Setup:
-    """The size and settings of a simulated job. The limits are low, so that short runs reach them.
-
-    is_local: whether it behaves like the fleet in one process, whose workers are nudged and stop at checkpoints.
-    active_limits: the limits on active workers, for two seconds each. The last one stays.
-    rolls_back: whether the guard rolls back after an alarm. has_challenger: whether another job can be served.
-    has_files: whether files come and go. memory_rows, evicts: each shard's limit, and its effect.
-    """
-
-    shards: int = 2
-    standbys: int = 0
-    workers: int = 1
-    replicas: int = 0
-    lengths: Mapping[str, int] = field(default_factory=lambda: {"p": 40, "q": 40})
-    batch_size: int = 10
-    pace_s: float = 0.2
-    push_s: float = 0.0
-    staleness: int = 0
-    sync_interval_s: float = 0.5
-    checkpoint_every_s: float = 1.0
-    keep_checkpoints: int = 1_000
-    keep_history_s: float | None = None
-    keep_copies: float | None = None
-    prune_after_checkpoints: int = 30
-    compact_after_blocks: int = 300
-    compact_least_bytes: int = 16 << 20
-    compact_share: float = 1.0
-    log_blocks: int = 600
-    rollback_bytes: int = 64 << 20
-    is_local: bool = False
-    active_limits: tuple[int, ...] = ()
-    has_guard: bool = False
-    rolls_back: bool = False
-    has_challenger: bool = False
-    has_files: bool = False
-    memory_rows: int | None = None
-    evicts: bool = False
 
 
 class Instance:
@@ -382,116 +336,6 @@ class Cluster:
     def _notify(self, message: str) -> None:
         self.messages.append(message)
         self.scheduler.log(message)
-
-
-class Fleet:
-    """The cluster as one coordinator sees it. A coordinator that has been replaced cannot add or end processes."""
-
-    def __init__(self, cluster: Cluster) -> None:
-        self._cluster = cluster
-        self._process = cluster.scheduler.current.process
-        self._seen = cluster.changes
-        self.workers, self.replicas = cluster.size
-        self.shared_cpus = None
-        self.stops_at_checkpoints = cluster.setup.is_local
-
-    def instances(self, shard: int) -> list[Instance]:
-        instances = self._cluster.shard_instances
-        return instances[shard] if shard < len(instances) else []
-
-    def capacity_for(self, shards: int) -> str:
-        return f"there is room for {shards} shards"
-
-    def resize(self, shards: int, deadline_s: float, requested: WaitReporter = NO_REPORTER) -> None:
-        del deadline_s
-        cluster = self._cluster
-        requested.goes_on()
-        while shards > len(cluster.shard_instances) and not cluster.has_room:
-            requested.waits_for("room", "free: nothing")
-            cluster.scheduler.sleep(_POLL_S)
-        if self._is_current:
-            added = cluster.add_shards(shards)
-            cluster.changed.wait_for(lambda: all(instance.process for instance in added), _RETRY_S)
-
-    def retire(self, shards: int) -> None:
-        if self._is_current:
-            gone = self._cluster.shard_instances[shards:]
-            del self._cluster.shard_instances[shards:]
-            for instance in (instance for instances in gone for instance in instances):
-                instance.is_retired = True
-                instance.kill()
-
-    @contextmanager
-    def scaling(self, workers, replicas, deadline_s, requested):
-        del deadline_s
-        cluster = self._cluster
-
-        def commit() -> None:
-            self.workers, self.replicas = workers, replicas
-            if self._is_current:
-                cluster.size = workers, replicas
-
-        def end_surplus() -> None:
-            cluster.scheduler.sleep(_DRAIN_S)
-            if self._is_current:
-                cluster.end_surplus()
-
-        added = cluster.add_members(workers, replicas) if self._is_current else []
-        cluster.changed.wait_for(lambda: all(instance.process for instance in added), _RETRY_S)
-        try:
-            requested.goes_on()
-            yield commit
-        except PsError:  # not `finally`, because a killed coordinator cleans nothing up
-            end_surplus()
-            raise
-        end_surplus()
-
-    def let_go(self) -> None:
-        if self._is_current:
-            self._cluster.is_ending = True
-
-    def worker_process(self, worker: int) -> str | None:
-        instances = self._cluster.worker_instances[: self.workers]
-        return instances[worker].process if worker < len(instances) else None
-
-    def run_store_tasks(
-        self, location: Location, tasks: Sequence[StoreTask[Any]], on_written: Any = None
-    ) -> list[Any]:
-        """Run the tasks in place. In a cluster, a copy of each also runs later, as a lost task may, whoever leads by then."""
-        scheduler = self._cluster.scheduler
-
-        def run_late(task: StoreTask[Any]) -> None:
-            scheduler.sleep(_LATE_TASK_S)
-            with suppress(PsError):
-                run_in_place(location, [task])
-
-        for task in () if self._cluster.setup.is_local else tasks:
-            scheduler.spawn(str(task), partial(run_late, task), Process(f"late task: {task}"))
-        return run_in_place(location, tasks, on_written)
-
-    def absent(self) -> dict[str, str]:
-        return {
-            instance.name: "killed"
-            for instance in self._cluster.instances
-            if instance.process is None
-        }
-
-    def nudge(self) -> None:
-        cluster = self._cluster
-        if cluster.setup.is_local:
-            for instance in (*cluster.worker_instances, *cluster.replica_instances):
-                if instance.program is not None:
-                    instance.program.nudge()
-
-    def wait_for_change(self, timeout_s: float) -> bool:
-        cluster = self._cluster
-        has_changed = cluster.changed.wait_for(lambda: cluster.changes != self._seen, timeout_s)
-        self._seen = cluster.changes
-        return has_changed
-
-    @property
-    def _is_current(self) -> bool:
-        return self._cluster.coordinator_instance.running is self._process
 
 
 class _NoServer:

@@ -7,13 +7,14 @@ from collections import Counter
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
-from tests.simulation.cluster import Setup, simulated_cluster
+from tests.simulation.cluster import simulated_cluster
 from tests.simulation.faults import Faults
 from tests.simulation.files import FILES, Files
 from tests.simulation.invariants import BARRIER, CONVERGES, FINISHED, PROGRESS, checked
 from tests.simulation.operations import Operator
 from tests.simulation.scheduler import InvariantError
 from tests.simulation.served import HELD
+from tests.simulation.settings import Setup
 from trilith.base.errors import PsError
 
 if TYPE_CHECKING:

@@ -33,8 +33,8 @@ from trilith.worker.metrics.spec import MetricsSpec
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 
-    from tests.simulation.cluster import Setup
     from tests.simulation.scheduler import Process, Scheduler
+    from tests.simulation.settings import Setup
     from trilith.ps.shard import Shard
     from trilith.ps.store.manifest import Skips
     from trilith.ps.store.settings import StoreSection

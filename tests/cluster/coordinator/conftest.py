@@ -8,9 +8,10 @@ from typing import TYPE_CHECKING, Any
 import pytest
 
 from tests.cluster.coordinator.world import World
-from tests.simulation.cluster import Setup, simulated_cluster
+from tests.simulation.cluster import simulated_cluster
 from tests.simulation.environment import simulation
 from tests.simulation.invariants import checked
+from tests.simulation.settings import Setup
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
