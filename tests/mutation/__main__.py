@@ -47,14 +47,16 @@ def judge_all(mutants: list[Mutant], limit_s: float) -> list[Verdict]:
         for mutant in mutants:
             if mutant.statement.function:
                 mutate = partial(mutant.patch_functions, functions[mutant.path])
-                judge_with = partial(judge, tests, limit_s=limit_s, mutate=mutate)
-                yield _printed(mutant, confirmed(tests, chosen(trace, mutant), judge_with))
+                verdict = confirmed(partial(judge, tests), chosen(trace, mutant), limit_s, mutate)
+                yield _printed(mutant, verdict)
 
     verdicts = list(forked(lambda: collected(map(str, traced_files()), in_functions)))
     trace = Trace(traced_files())
     for mutant in mutants:
         if not mutant.statement.function:
-            verdict = judge_at_import(mutant, chosen(trace, mutant), limit_s)
+            verdict = confirmed(
+                judge_at_import, chosen(trace, mutant), limit_s, mutant.patch_import
+            )
             verdicts.append(_printed(mutant, verdict))
     return verdicts
 

@@ -14,8 +14,6 @@ from tests.mutation.forks import Tests, collected, forked
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
-    from tests.mutation.mutants import Mutant
-
 # A test hangs if it uses this much CPU time and a multiple of its traced time, or if it waits this long.
 _HANG_CPU_S = 5.0
 _HANG_MULTIPLE = 5
@@ -60,7 +58,7 @@ def judge(
     return Verdict(None, f"{len(outcomes)} of {len(cpu_s)} tests ran and passed")
 
 
-def judge_at_import(mutant: Mutant, cpu_s: dict[str, float], limit_s: float) -> Verdict:
+def judge_at_import(cpu_s: dict[str, float], limit_s: float, mutate: Callable[[], None]) -> Verdict:
     """Judge a mutant in code that runs at import. The calling process must not have imported Trilith."""
     files, total_s = {}, 0.0
     for name, took_s in cpu_s.items():
@@ -73,7 +71,7 @@ def judge_at_import(mutant: Mutant, cpu_s: dict[str, float], limit_s: float) -> 
             yield judge(tests, cpu_s, limit_s, lambda: None)
 
     def run() -> list[Verdict]:
-        mutant.patch_import()
+        mutate()
         return collected(files, work)
 
     if not files:
@@ -82,14 +80,17 @@ def judge_at_import(mutant: Mutant, cpu_s: dict[str, float], limit_s: float) -> 
 
 
 def confirmed(
-    tests: Tests, cpu_s: dict[str, float], judge_with: Callable[[dict[str, float]], Verdict]
+    judge_with: Callable[[dict[str, float], float, Callable[[], None]], Verdict],
+    cpu_s: dict[str, float],
+    limit_s: float,
+    mutate: Callable[[], None],
 ) -> Verdict:
-    """Judge a mutant, and count a failure only if the same test passes without the mutant."""
-    verdict = judge_with(cpu_s)
+    """Judge a mutant, and count a failure only if the test alone fails with the mutant and passes without it."""
+    verdict = judge_with(cpu_s, limit_s, mutate)
     if verdict.test is None:
         return verdict
-    control = partial(judge, tests, {verdict.test: cpu_s[verdict.test]}, _HANG_S, lambda: None)
-    if control().test is None:
+    alone = partial(judge_with, {verdict.test: cpu_s[verdict.test]}, _HANG_S)
+    if alone(mutate).test is not None and alone(lambda: None).test is None:
         return verdict
     others = {name: took_s for name, took_s in cpu_s.items() if name != verdict.test}
-    return confirmed(tests, others, judge_with)
+    return confirmed(judge_with, others, limit_s, mutate)
