@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from tests.cluster.coordinator.scripted import Job
+from trilith.base.clock import ManualClock
 from trilith.cluster.coordinator.ownership import assign
 
 PARTITIONS = st.sets(st.text("abc", min_size=1, max_size=3), max_size=20)
@@ -60,3 +63,93 @@ def test_dealing_again_changes_nothing(
 ) -> None:
     once = assign(partitions, workers, had)
     assert assign(partitions, workers, once) == once
+
+
+def review(job, seconds=0.0):
+    """Let time pass, record a heartbeat of each live worker, and return the workers that got new partitions."""
+    job.clock.advance_s(seconds)
+    for number, process in job.processes.items():
+        job.beat(number, process=process)
+    return job.ownership.review()
+
+
+def test_the_remainder_goes_to_the_first_workers_and_partitions_are_dealt_in_order():
+    assert assign("edcba", [1, 0], {}) == {0: ("a", "b", "c"), 1: ("d", "e")}
+
+
+def test_the_first_assignment_waits_three_seconds_for_missing_workers():
+    job = Job(ManualClock(5_000_000), workers=2)
+    assert job.ownership.active.workers == 0
+    del job.processes[1]
+    assert [review(job, seconds) for seconds in (1.5, 1.25, 0.25)] == [[], [], [0]]
+    assert job.ownership.active == (1, "the others are down")
+    assert review(Job(ManualClock(), workers=2)) == [0, 1]
+
+
+@pytest.mark.parametrize(("is_live", "every_s"), [(False, 10.0), (True, 1.0)])
+def test_a_live_source_is_listed_every_second_and_any_other_every_ten(is_live, every_s):
+    job = Job(ManualClock(5_000_000), workers=1, names="", is_live=is_live)
+    assert not job.ownership.is_empty
+    review(job)
+    assert job.ownership.is_empty != is_live
+    job.source.names.append("p")
+    assert [review(job, seconds) for seconds in (every_s - 0.25, 0.25)] == [[], [0]]
+    assert not job.ownership.is_empty
+
+
+def test_only_a_new_worker_with_all_partitions_continues_the_metrics():
+    job = Job(ManualClock(), workers=2, names="pqr")
+    for processes, changed, continues in (
+        ({0: "a"}, [0], True),
+        ({0: "a", 1: "b"}, [0, 1], False),
+        ({0: "a"}, [0], False),
+        ({0: "c"}, [0], True),
+    ):
+        job.processes.clear()
+        job.processes.update(processes)
+        assert review(job, 3.0) == changed
+        given = job.assignment(0)
+        assert (given.continues, given.partitions_in_job, given.generation) == (
+            continues,
+            3,
+            job.store.generation,
+        )
+    assert job.ownership.of(0, "a") is None
+
+
+def test_a_worker_that_has_read_alone_is_told_of_the_second_partition_but_not_of_the_fourth():
+    job = Job(ManualClock(), workers=2, names="p")
+    assert (review(job), job.ownership.active) == ([0, 1], (1, "the stream has 1 partition(s)"))
+    for name, changed in (("q", [0, 1]), ("r", [0]), ("s", [1])):
+        job.source.names.append(name)
+        assert (review(job, 10.0), review(job), job.ownership.active) == (changed, [], (2, ""))
+
+
+def test_the_assignment_of_a_dead_worker_is_dropped_even_if_nobody_takes_it_over():
+    job = Job(ManualClock(), workers=1)
+    review(job)
+    generation = job.store.generation
+    job.processes.clear()
+    assert (review(job), job.ownership.owned(), job.store.generation) == ([], {}, generation)
+
+
+def test_a_worker_with_slow_heartbeats_may_miss_five_intervals():
+    job = Job(ManualClock(), workers=200)
+    job.beat(0)
+    for second in range(1, 22):
+        job.clock.advance_s(1.0)
+        assert job.ownership.live() == ({0: "first"} if second <= 20 else {})
+
+
+def test_counts_of_a_revoked_assignment_are_ignored():
+    job = Job(ManualClock(), workers=1)
+    review(job)
+    revoked = job.assignment(0).generation
+    job.ownership.revoke({"p": ((1, 2),)}, None, uneven=frozenset({"gone"}))
+    job.beat(generation=revoked, examples=7)
+    assert (job.members.progress(), job.ownership.owned()) == ((0, 0), {})
+    review(job)
+    given = job.assignment(0)
+    assert (given.partitions, given.skips) == (("gone", "p", "q"), {"p": ((1, 2),)})
+    job.beat(generation=given.generation, examples=3)
+    assert job.members.progress() == (3, 0)

@@ -2,15 +2,35 @@
 
 from __future__ import annotations
 
+from contextlib import nullcontext
+from types import SimpleNamespace
 from typing import TYPE_CHECKING
+from unittest.mock import Mock
 
 import pytest
 
+from tests.cluster.coordinator.scripted import Job, hang, seconds_of
+from tests.ps.store.manifests import chain, make_manifest
+from trilith.base.errors import (
+    BlockGapError,
+    NoCheckpointError,
+    NotLeadingError,
+    ShardUnavailableError,
+    SpecError,
+    StoreError,
+)
 from trilith.cluster.coordinator.checkpoint_store import CheckpointStore
+from trilith.cluster.coordinator.checkpoints import Checkpoints
+from trilith.cluster.coordinator.last_checkpoint import LastCheckpoint
+from trilith.cluster.coordinator.operation_tracker import NO_REPORTER
+from trilith.ingest.sources.passes import name_in_pass
+from trilith.ps.block.block import Cursor
 from trilith.ps.shard_spec import ShardSpec
 from trilith.ps.store.lease import StoreLease
 from trilith.ps.store.manifest import ShardChain
 from trilith.ps.store.settings import StoreSection
+from trilith.worker.metrics.progressive import MetricsSpec, ProgressiveMetrics
+from trilith.worker.state import WorkerState
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -56,3 +76,235 @@ def test_a_store_that_hangs_between_checkpoints_is_failing(
         store.check()
     assert states == ["failing"]
     assert store.status().state == "ok"
+
+
+class Saving:
+    """The checkpoints of a scripted job, whose commits return what they would write."""
+
+    def __init__(self, job, positions=None, stood=None):
+        self.suspected, self.restored = [], []
+        chains = [ShardChain(shard, None, (), stood or {}) for shard in range(job.shards)]
+        self.store = Mock(
+            is_in_doubt=False, attempt=nullcontext, chains=chains, commit=lambda written: written
+        )
+        job.store.checkpoints = lambda _: self.store
+        self.ports = [instances[0].port for instances in job.instances]
+        for shard, port in enumerate(self.ports):
+            port.seal.side_effect = lambda _term, epoch, _now_us: Cursor(epoch, 1)
+            head = SimpleNamespace(positions=positions or {})
+            port.save.return_value = SimpleNamespace(
+                head=head, quiet=False, n_bytes=10, rows={"rows": 2 + shard}
+            )
+        self.checkpoints = Checkpoints(job, self.suspected.append, self.restored.append)
+
+
+@pytest.mark.parametrize(
+    ("workers", "saved", "stood", "counted", "seconds"),
+    [
+        (1, {"p": 5}, {}, {"p": 5}, 0),
+        (1, {"p": 5}, {"p": 4}, {"p": 4}, 2),
+        (1, {"p": 1}, {}, {}, 2),
+        (1, {name_in_pass("p", 1): 1}, {}, {}, 2),
+        (1, {"p": 5}, {"p": 5}, {}, 0),
+        (1, {"p": 4}, {"p": 5}, {}, 0),
+        (1, {"of a dead worker": 5, "unowned": 5}, {}, {}, 0),
+        (100, {"p": 5}, {}, {}, 2 * 2 + 2 + 2),
+    ],
+)
+def test_a_checkpoint_waits_briefly_for_the_counts_of_live_workers_that_have_trained(
+    scheduler, workers, saved, stood, counted, seconds
+):
+    job = Job(scheduler, workers=workers)
+    job.ownership.owned = lambda: {"p": 0, "of a dead worker": 1}
+    job.beat(generation=1, counted=counted)
+    checkpoints = Saving(job, saved, stood).checkpoints
+    assert seconds_of(scheduler, checkpoints.commit) == seconds
+    assert checkpoints.state_request == (seconds > 0)
+
+
+@pytest.mark.parametrize(
+    ("process", "responded", "is_cut"),
+    [
+        ("first", 1, True),
+        (None, 0, True),
+        ("first", 0, False),
+        ("first", 2, False),
+        ("second", 1, False),
+    ],
+)
+def test_a_checkpoint_is_cut_between_batches_unless_a_worker_takes_ten_seconds_to_pause(
+    scheduler, process, responded, is_cut
+):
+    job = Job(scheduler, workers=1)
+    job.fleet.stops_at_checkpoints, job.processes[0] = True, process
+    job.beat(responded=responded)
+    saving = Saving(job)
+    assert seconds_of(scheduler, saving.checkpoints.commit) == (0 if is_cut else 10)
+    [port] = saving.ports
+    assert (port.cut.called, port.save.call_args.args[2]) == (is_cut, 1 if is_cut else None)
+    assert not saving.checkpoints.is_cutting
+
+
+@pytest.mark.parametrize(("call", "seconds"), [("seal", 10), ("save", 120)])
+def test_a_shard_that_hangs_is_suspected_and_left_out_of_the_checkpoint(scheduler, call, seconds):
+    saving, written = Saving(Job(scheduler, shards=2)), []
+    getattr(saving.ports[0], call).side_effect = hang
+    assert seconds_of(scheduler, lambda: written.append(saving.checkpoints.commit())) == seconds
+    assert (saving.suspected, list(written[0].headers), written[0].n_bytes) == ([0], [1], 10)
+
+
+@pytest.mark.parametrize(("deadline_s", "suspected"), [(9.5, [0]), (10.0, []), (11.0, [])])
+def test_only_a_periodic_version_gives_up_on_a_shard_that_makes_progress(
+    scheduler, deadline_s, suspected
+):
+    job = Job(scheduler)
+    saving = Saving(job)
+    job.instances[0][0].report(idle_s={"seal": 0.0})
+    saving.ports[0].seal.side_effect = lambda *_: scheduler.sleep(15.0) or Cursor(7, 1)
+    assert (saving.checkpoints.seal(deadline_s), saving.suspected, saving.checkpoints.seals) == (
+        1,
+        suspected,
+        1,
+    )
+    assert job.epochs.newest == (1 if suspected else 7)
+
+
+@pytest.mark.parametrize("call", ["seal", "save"])
+@pytest.mark.parametrize(
+    ("error", "suspected", "restored", "failures", "messages"),
+    [
+        (NotLeadingError("here", "a", "b"), [0, 0], [], 0, 0),
+        (BlockGapError(0, 1, 2), [], [0, 0], 0, 2),
+        (StoreError("full"), [], [], 2, 1),
+        (SpecError("odd"), [], [], 0, 1),
+    ],
+)
+def test_each_error_of_a_shard_has_its_remedy_and_fails_only_a_whole_checkpoint(
+    scheduler, call, error, suspected, restored, failures, messages
+):
+    job = Job(scheduler)
+    saving = Saving(job)
+    getattr(saving.ports[0], call).side_effect = error
+    assert saving.checkpoints.commit() is None
+    with pytest.raises(type(error)):
+        saving.checkpoints.commit_all()
+    assert (saving.suspected, saving.restored) == (suspected, restored)
+    assert (saving.store.record_failure.call_count, len(job.messages)) == (failures, messages)
+
+
+def test_a_whole_checkpoint_needs_the_same_leaders_from_its_start_to_its_commit(scheduler):
+    job = Job(scheduler, shards=2)
+    checkpoints = Saving(job).checkpoints
+    written = checkpoints.commit_all(worker=b"state", skips={"p": ((1, 2),)})
+    assert (written.rows, written.n_bytes, written.worker, written.skips) == (
+        {"rows": 5},
+        20,
+        b"state",
+        {"p": ((1, 2),)},
+    )
+    assert checkpoints.commit(is_wanted=lambda: False) is None
+    with pytest.raises(ShardUnavailableError, match="shard 1"):
+        checkpoints.commit(whole=True, is_wanted=lambda: job.lead(1) or True)
+    job.members.wait_counted = lambda *_: job.lead(1) or True
+    with pytest.raises(ShardUnavailableError, match="shard 1"):
+        checkpoints.commit_all()
+    job.leaders.vacate(1)
+    with pytest.raises(ShardUnavailableError, match="a shard"):
+        checkpoints.commit_all()
+
+
+@pytest.mark.parametrize(
+    ("stored", "counted", "commits"), [(5, 5, 0), (4, 5, 1), (5, 4, 1), (None, 5, 0), (5, None, 0)]
+)
+def test_late_metrics_get_a_checkpoint_of_their_own(scheduler, stored, counted, commits):
+    job, metrics = (
+        Job(scheduler),
+        ProgressiveMetrics(MetricsSpec(total_bins=2, frozen_s=None)).to_dict(),
+    )
+    saving = Saving(job)
+    saving.store.commit = Mock()
+    saving.store.newest = stored and SimpleNamespace(
+        worker=WorkerState(metrics, positions={"p": stored}).encode()
+    )
+    job.members.reset(counted and WorkerState(metrics, positions={"p": counted}), 0)
+    saving.checkpoints.commit_counted()
+    assert saving.store.commit.call_count == commits
+
+
+def stop(job, checkpoints, training, *, to_end=False):
+    """Commit the last checkpoint, and return its duration, whether it holds all, and whether workers were ended."""
+    end = Mock()
+    last = LastCheckpoint(job, checkpoints, training, end)
+    return (
+        seconds_of(job.clock, lambda: last.commit(NO_REPORTER, to_end=to_end)),
+        last.holds_all,
+        end.called,
+    )
+
+
+@pytest.mark.parametrize(
+    ("was_finished", "to_end", "failure", "seconds"),
+    [
+        (False, False, None, 0),
+        (True, False, None, 10),
+        (False, True, None, 300),
+        (True, True, "failed", 0),
+    ],
+)
+def test_a_stop_waits_for_the_end_of_the_stream_only_if_that_is_expected(
+    scheduler, was_finished, to_end, failure, seconds
+):
+    job = Job(scheduler)
+    training = SimpleNamespace(
+        finished_version=job.leaders.routing_table.version if was_finished else None,
+        failure=failure,
+    )
+
+    def replace_leader(**_):
+        if training.finished_version:
+            job.lead(0)
+        training.finished_version = None
+
+    took_s, holds_all, has_ended = stop(job, Mock(commit=replace_leader), training, to_end=to_end)
+    assert (took_s.expected, holds_all, has_ended) == (pytest.approx(seconds, abs=0.3), False, True)
+
+
+@pytest.mark.parametrize(
+    "error",
+    [ShardUnavailableError("a", "b"), NotLeadingError("a", "b", "c"), BlockGapError(0, 1, 2)],
+)
+def test_a_stop_tries_twenty_times_to_save_all_shards_and_then_saves_the_others(scheduler, error):
+    job, checkpoints = Job(scheduler), Mock()
+    training = SimpleNamespace(finished_version=job.leaders.routing_table.version, failure=None)
+    checkpoints.commit.side_effect = [*[error] * 20, None]
+    assert stop(job, checkpoints, training) == (4, False, False)
+    assert [call.kwargs["whole"] for call in checkpoints.commit.call_args_list] == [True] * 20 + [
+        False
+    ]
+    checkpoints.commit_counted.assert_called_once()
+    for checkpoints.commit.side_effect in (error, StoreError("full")):
+        with pytest.raises(type(checkpoints.commit.side_effect)):
+            stop(job, checkpoints, training)
+    checkpoints.commit.side_effect = None
+    assert stop(job, checkpoints, training) == (0, True, True)
+    checkpoints.commit_counted.assert_called_once()
+
+
+def test_a_store_without_checkpoints_reports_none(store):
+    assert (store.latest(), store.status().committed_epoch, store.is_in_doubt) == (
+        None,
+        None,
+        False,
+    )
+    with pytest.raises(NoCheckpointError, match="no checkpoint yet"):
+        store.present()
+    store.record_failure("full")
+    assert store.status().state == "ok"
+
+
+@pytest.mark.parametrize(("base", "is_used"), [(1, False), (2, True), (3, False)])
+def test_shards_load_a_compacted_checkpoint_only_if_it_is_the_newest(store, base, is_used):
+    newest, compacted = make_manifest(2, [chain(0, None, [1, 2])]), (chain(0, base, ()),)
+    store.resume_from(newest)
+    store.begin_chains(compacted)
+    assert store.latest().shards == (compacted if is_used else newest.shards)

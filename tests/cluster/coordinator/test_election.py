@@ -2,12 +2,27 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any
+from unittest.mock import Mock
 
 import pytest
 
+from tests.cluster.coordinator.scripted import Attempts, Job, hang, replica_heartbeat, seconds_of
+from tests.ps.store.manifests import make_manifest
+from trilith.base.clock import ManualClock
+from trilith.base.errors import (
+    CorruptFileError,
+    FileMissingError,
+    JobBusyError,
+    StaleTermError,
+    StoreError,
+)
 from trilith.cluster.coordinator.election import Candidate, elect
+from trilith.cluster.coordinator.leadership import Leadership
+from trilith.cluster.coordinator.parallelism import WorkerLimit
+from trilith.cluster.coordinator.standbys import Standbys
+from trilith.cluster.coordinator.supervisor import Supervisor
 from trilith.ps.block.block import Cursor
 from trilith.ps.server.port import ShardServerStatus
 
@@ -85,3 +100,253 @@ def test_who_is_to_be_replaced_leads_only_where_there_is_no_other() -> None:
     choice = elect([old], 0, 2, SAVED, avoid="a")
     assert choice is not None
     assert choice.how == "restore"
+
+
+def test_a_failing_election_backs_off_to_a_second_but_retries_at_once_after_a_change(scheduler):
+    job = Job(scheduler)
+    attempts = job.instances[0][0].port.lead.side_effect = Attempts(scheduler, StoreError("full"))
+    leadership = Leadership(job)
+    leadership.ensure(0)
+    scheduler.sleep(4.0)
+    leadership.look_again()
+    scheduler.sleep(0.1)
+    assert attempts.delays_s == [0.05, 0.1, 0.2, 0.4, 0.8, 1, 1, 0.45]
+    assert (leadership.is_at(0), job.leaders.of(0)) == (True, None)
+    attempts.error = StaleTermError(2, 1)
+    scheduler.sleep(2.0)
+    assert (leadership.is_at(0), job.lifecycle.replaced) == (False, attempts.error)
+
+
+@pytest.mark.parametrize(
+    ("requests", "source"),
+    [([True, True], "standby"), ([True, False], "store"), ([False, True], "store")],
+)
+def test_a_suspended_election_waits_and_restores_if_any_request_says_so(
+    scheduler, requests, source
+):
+    job = Job(scheduler)
+    leadership, port = Leadership(job), job.instances[0][0].port
+    with leadership.suspended(1.0):
+        for may_keep in requests:
+            leadership.ensure(0, may_keep=may_keep)
+        leadership.ensure(1)  # a resharding has removed this shard
+        scheduler.sleep(1.0)
+        assert (leadership.is_suspended, leadership.sources) == (True, {})
+    scheduler.sleep(1.0)
+    assert (leadership.is_suspended, leadership.sources, leadership.is_at(1)) == (
+        False,
+        {0: source},
+        False,
+    )
+    assert port.restore.called == port.step_down.called == (source == "store")
+    assert job.messages == []
+
+
+def test_a_leader_that_turns_out_to_have_an_uncommitted_rollback_is_restored(scheduler):
+    job = Job(scheduler)
+    [instance], leadership = job.instances[0], Leadership(job)
+    instance.port.lead.side_effect = [replace(instance.status, rolled_back_at=1), instance.status]
+    leadership.ensure(0)
+    scheduler.sleep(1.0)
+    assert (leadership.sources, job.leaders.is_whole) == ({0: "store"}, True)
+    assert ["never committed" in message for message in job.messages] == [True]
+
+
+def test_an_operation_cannot_suspend_elections_while_a_restore_hangs(scheduler):
+    job = Job(scheduler)
+    job.instances[0][0].port.restore.side_effect = hang
+    leadership = Leadership(job)
+    leadership.ensure(0, may_keep=False)
+    scheduler.sleep(1.0)
+
+    def suspend():
+        with pytest.raises(JobBusyError, match="more than 3 s"), leadership.suspended(3.0):
+            pass
+
+    assert (seconds_of(scheduler, suspend), leadership.is_suspended) == (3, False)
+
+
+@pytest.mark.parametrize(("failures", "left_s"), [(0, 4), (2, 4), (3, 0)])
+def test_only_the_first_three_restores_of_an_election_count_as_progress(
+    scheduler, failures, left_s
+):
+    job = Job(scheduler)
+    [instance], leadership = job.instances[0], Leadership(job)
+    errors = [StoreError("down")] * failures
+    instance.port.restore.side_effect = lambda *_: (
+        Attempts(scheduler, errors.pop())() if errors else hang()
+    )
+    instance.report(idle_s={"load": 1.0})
+    countdown = leadership.countdown(5.0)
+    leadership.ensure(0, may_keep=False)
+    scheduler.sleep(2.0)
+    assert countdown() == pytest.approx(3, abs=0.01)
+    scheduler.sleep(4.0)
+    assert countdown() == pytest.approx(left_s, abs=0.01)
+
+
+def test_the_process_to_avoid_is_asked_only_if_no_other_responds_within_five_seconds(scheduler):
+    job = Job(scheduler, standbys=1)
+    (leader, standby), leadership = job.instances[0], Leadership(job)
+
+    def names(avoid=None):
+        return [candidate.instance.name for candidate in leadership.candidates(0, avoid)]
+
+    assert (names(), names(leader.process), names(standby.process)) == (
+        [leader.name, standby.name],
+        [standby.name],
+        [leader.name],
+    )
+    for restarted in ("a restarted process", "this restarted process"):
+        standby.report(process=restarted)
+        assert names() == [leader.name]
+    standby.port.hello.side_effect = hang
+    assert seconds_of(scheduler, lambda: names(leader.process)) == 5
+    assert names(leader.process) == [leader.name]
+
+
+def supervised(job):
+    leadership = Mock(is_suspended=False, is_at=lambda _: False)
+    return Supervisor(job, leadership, Mock()), leadership
+
+
+@pytest.mark.parametrize(
+    "changes",
+    [
+        {},
+        {"process": "another"},
+        {"role": "following"},
+        {"role": "restoring"},
+        {"shard": 1},
+        {"shards": 0},
+        {"cursor": None},
+        {"cursor": Cursor(1, 0)},
+        {"cursor": Cursor(1, 2)},
+    ],
+)
+def test_a_suspected_leader_is_replaced_if_it_contradicts_the_routing_table(scheduler, changes):
+    job = Job(scheduler)
+    supervisor, leadership = supervised(job)
+    job.instances[0][0].report(**changes)
+    supervisor.step()
+    leadership.ensure.assert_not_called()
+    supervisor.suspect([0])
+    supervisor.step()
+    assert leadership.ensure.call_args == (((0,), {"avoid": "shard-0.0"}) if changes else None)
+
+
+def test_a_running_election_does_not_hide_other_lost_leaders(scheduler):
+    job = Job(scheduler, shards=3)
+    supervisor, leadership = supervised(job)
+    leadership.is_at = lambda shard: shard == 0
+    job.leaders.vacate(0)
+    job.leaders.vacate(1)
+    job.instances[2][0].process = "restarted"
+    for leadership.is_suspended, elections in ((True, []), (False, [(1,), (2,)])):
+        supervisor.step()
+        assert [call.args for call in leadership.ensure.call_args_list] == elections
+    assert job.messages == ["shard 2: its leader shard-2.0 is gone"]
+
+
+def test_many_shards_are_polled_less_often_unless_their_leaders_change():
+    job = Job(ManualClock(), shards=32)
+    supervisor, _ = supervised(job)
+    supervisor.look, polls = Mock(), []
+    for seconds in (0, 1.75, 0.25, None, 0):
+        job.lead(0) if seconds is None else job.clock.advance_s(seconds)
+        supervisor.step()
+        polls.append(supervisor.look.call_count)
+    assert polls == [1, 1, 2, 3, 3]
+
+
+def test_a_process_that_misses_a_poll_of_a_second_keeps_its_last_status(scheduler):
+    job = Job(scheduler, standbys=1)
+    (leader, standby), (supervisor, _) = job.instances[0], supervised(job)
+    supervisor.look()
+    leader.port.hello.side_effect, standby.process = hang, None
+    assert seconds_of(scheduler, supervisor.look) == 1
+    assert supervisor.seen == {leader.name: leader.status}
+
+
+@pytest.mark.parametrize(
+    ("generation", "partitions"), [(0, ("p",)), (1, ("gone", "p")), (2, ("p",))]
+)
+def test_offsets_are_compared_only_among_leaders_of_the_routing_table(
+    scheduler, generation, partitions
+):
+    job = Job(scheduler, workers=1, shards=2, names="p")
+    job.instances[1][0].report(positions={"gone": 1}, cursor=Cursor(1, generation))
+    supervised(job)[0].look()
+    job.beat()
+    job.ownership.review()
+    assert job.assignment(0).partitions == partitions
+
+
+def test_old_shards_stop_as_soon_as_all_replicas_have_switched(scheduler):
+    job = Job(scheduler, shards=2)
+    job.fleet.replicas, (supervisor, _) = 2, supervised(job)
+    job.members.record_replica(replica_heartbeat(0, shards=2))
+    supervisor.retire()
+    for shards, calls in ((1, 0), (3, 0), (2, 1), (2, 1)):
+        job.members.record_replica(replica_heartbeat(1, shards=shards))
+        supervisor.step()
+        assert job.fleet.retire.call_count == calls
+
+
+def test_the_number_of_active_workers_is_reported_when_it_changes_for_a_reason(scheduler):
+    job = Job(scheduler, workers=2)
+    limits = [(2, ""), (1, "young"), (1, "sparse"), (2, ""), (2, "")]
+
+    def review(_):
+        job.ownership.active = WorkerLimit(*limits.pop(0))
+        if not limits:
+            job.lifecycle.stopped.set()
+        return [0] if len(limits) == 2 else []
+
+    job.ownership.review = review
+    assert seconds_of(scheduler, lambda: supervised(job)[0].deal(None)) == 5
+    assert job.messages == ["active workers: 1 of 2 (young)", "active workers: 2 of 2"]
+    job.fleet.nudge.assert_called_once()
+
+
+def test_a_standby_is_told_again_if_it_stops_following_or_its_leader_changes(scheduler):
+    job = Job(scheduler, standbys=2)
+    (leader, other, standby), standbys = job.instances[0], Standbys(job)
+
+    def told():
+        """Review twice, and return the addresses that the last standby was told to follow."""
+        standby.port.follow.reset_mock()
+        for _ in range(2):
+            standbys.review({instance.name: instance.status for instance in job.instances[0]})
+        scheduler.sleep(1.0)
+        return [call.args[-1] for call in standby.port.follow.call_args_list]
+
+    standby.port.follow.side_effect = [StoreError("down"), *[None] * 9]
+    assert [told() for _ in range(3)] == [[leader.name], [leader.name], []]
+    leader.port.follow.assert_not_called()
+    job.lead(0, 1)
+    assert [told() for _ in range(2)] == [[other.name], []]
+    for role in ("empty", "leading"):
+        standby.report(role=role)
+        assert told() == [other.name]
+    for replaced in ("a replaced process", "the replaced process"):
+        standby.report(process=replaced)
+        assert told() == []
+
+
+@pytest.mark.parametrize(
+    "error", [CorruptFileError("file", "is damaged"), FileMissingError("store", "file")]
+)
+def test_a_restore_avoids_a_damaged_file_or_else_records_it(error):
+    job, first, second = Job(ManualClock()), make_manifest(1), make_manifest(2)
+    [instance], leadership = job.instances[0], Leadership(job)
+    job.store = Mock(**{"checkpoints.return_value.without_damage.side_effect": [second, None]})
+    instance.port.restore.side_effect = [error, "restored", error]
+    assert (leadership.restore(instance, job.layout.specs[0], 1, first), leadership.damaged) == (
+        "restored",
+        set(),
+    )
+    assert instance.port.restore.call_args.args[-1] == replace(second, worker=b"")
+    with pytest.raises(type(error)):
+        leadership.restore(instance, job.layout.specs[0], 1, first)
+    assert (leadership.damaged, len(job.messages)) == ({"file"}, 1)

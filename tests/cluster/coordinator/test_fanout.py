@@ -3,12 +3,16 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
+from types import SimpleNamespace
 from typing import TYPE_CHECKING
 
 import pytest
 
+from tests.cluster.coordinator.scripted import Job, seconds_of
 from tests.simulation.threads import Event, ThreadPoolExecutor
-from trilith.base.errors import ShardUnavailableError, SpecError
+from trilith.base.errors import JobBusyError, ShardUnavailableError, SpecError
+from trilith.cluster.coordinator.barrier import paused_workers
+from trilith.cluster.coordinator.context import Barrier
 from trilith.cluster.coordinator.fanout import Fanout
 
 if TYPE_CHECKING:
@@ -123,3 +127,88 @@ def test_close_fails_unstarted_calls_at_once(scheduler: Scheduler, is_queued: bo
     fanout.close()
     assert call.wait(1.0)
     assert [type(error) for error in call.result().errors.values()] == [ShardUnavailableError]
+
+
+def pause(job, deadline_s=3.0):
+    """Pause the workers, and return the error's message, or None."""
+    try:
+        with paused_workers(job, "a test", deadline_s):
+            assert job.barrier.number is not None
+    except JobBusyError as error:
+        return str(error)
+    return None
+
+
+@pytest.mark.parametrize(
+    ("fields", "is_awaited"),
+    [
+        (None, True),
+        ({}, True),
+        ({"barrier": 0}, True),
+        ({"barrier": 2}, True),
+        ({"barrier": 1}, False),
+        ({"phase": "failed"}, False),
+        ({"process": "a replaced process"}, False),
+        ({"process": "the replaced process"}, False),
+    ],
+)
+def test_a_barrier_waits_for_each_live_worker_that_may_still_train(scheduler, fields, is_awaited):
+    job, errors = Job(scheduler, workers=4), []
+    del job.processes[0]
+    job.compatibility.admits("worker 1", SimpleNamespace(fingerprint="other", process="", node=""))
+    job.beat(2, process="a replaced process")
+    if fields is not None:
+        job.beat(3, **fields)
+    assert seconds_of(scheduler, lambda: errors.append(pause(job))) == 3 * is_awaited
+    assert ("worker(s) 3 did not pause" in str(errors), job.barrier.number) == (is_awaited, None)
+
+
+@pytest.mark.parametrize("fault", ["behind", "ahead", "fails"])
+def test_workers_train_for_half_a_second_between_attempts_to_align_the_shards(scheduler, fault):
+    job = Job(scheduler, shards=2)
+    [first], [second] = job.instances
+    if fault == "fails":
+        second.port.hello.side_effect = ShardUnavailableError("shard 1", "gone")
+    else:
+        (first if fault == "behind" else second).report(positions={"p": 1})
+    assert "still at different stream offsets after 2.9 s" in pause(job, 2.9)
+    assert first.port.hello.call_count == 7
+
+
+@pytest.mark.parametrize(
+    ("fault", "why"),
+    [("worker", "did not pause"), ("leader", "has no leader"), ("offsets", "has stopped")],
+)
+def test_a_barrier_gives_up_at_once_if_the_coordinator_has_stopped(scheduler, fault, why):
+    job = Job(scheduler, shards=2, workers=int(fault == "worker"))
+    job.instances[0][0].report(positions={"p": 1})
+    if fault == "leader":
+        job.leaders.vacate(0)
+    job.lifecycle.stopped.set()
+    assert why in pause(job, 60.0)
+    assert scheduler.now_s < 0.5
+
+
+def test_overlapping_pauses_share_a_number_and_the_next_gets_a_new_one():
+    barrier = Barrier(10)
+    assert [barrier.raise_(), barrier.raise_()] == [11, 11]
+    for number in (11, None):
+        barrier.lower()
+        assert barrier.number == number
+    assert barrier.raise_() == 12
+
+
+def test_a_deadline_is_extended_only_for_live_processes_that_have_not_responded(scheduler):
+    callees, extended = {name: Callee(name) for name in ("done", "dead", "slow")}, []
+
+    def call(name, callee):
+        callee.is_up = name != "dead"
+        if name != "done":
+            hang()
+
+    def extend(callee, deadline_s):
+        extended.append((callee.process, deadline_s))
+        return 3.0 if len(extended) == 1 else 0.0
+
+    took_s = seconds_of(scheduler, lambda: Fanout().each("load", callees, call, 2.0, extend=extend))
+    assert (took_s, extended) == (5, [("slow", 2.0)] * 2)

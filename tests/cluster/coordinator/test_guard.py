@@ -2,14 +2,33 @@
 
 from __future__ import annotations
 
+import json
+from contextlib import nullcontext
+from dataclasses import replace
 from itertools import count
+from types import SimpleNamespace
 from typing import TYPE_CHECKING
+from unittest.mock import Mock
 
 import numpy as np
+import pytest
 
+from tests.cluster.coordinator.scripted import Attempts, Job, hang, replica_heartbeat, seconds_of
+from tests.ps.store.manifests import chain, make_manifest
+from tests.simulation.store import MemoryStore
+from trilith.base.errors import StoreUnavailableError
+from trilith.cluster.coordinator import holds
+from trilith.cluster.coordinator.context import Hold, Publishing
+from trilith.cluster.coordinator.operations import webhook
 from trilith.cluster.coordinator.operations.guard import PublishingGuard
 from trilith.ingest.errors import SourceError
 from trilith.model.batch import Batch, FidColumn
+from trilith.ps.block.block import Cursor
+from trilith.ps.store.catalog import CheckpointCatalog
+from trilith.ps.store.inventory import names_of
+from trilith.ps.store.manifest import encode_manifest
+from trilith.ps.store.names import manifest_name
+from trilith.ps.store.serving_record import HeldModels, ServingRecord
 from trilith.worker.guard.observation import ObservedColumns
 from trilith.worker.guard.observer import StreamObserver
 from trilith.worker.guard.settings import GuardSection
@@ -17,8 +36,6 @@ from trilith.worker.guard.windows import GuardWindows
 
 if TYPE_CHECKING:
     from collections.abc import Callable
-
-    import pytest
 
     from tests.cluster.coordinator.world import World
 
@@ -76,3 +93,232 @@ def test_predictions_that_were_served_during_a_hold_neither_prolong_nor_renew_it
     assert [window(served=bad) for _ in range(6)] == ["watching"] * 6
     assert window(served=bad) == "holding"
     assert "served" in guard.status().reasons[0]
+
+
+def holding(job, held=None, other=None):
+    """Return the holds of a scripted job, and its served models. `other` is the store of a challenger."""
+    store = Mock(location=MemoryStore(job.clock))
+    store.manifest_of.side_effect = lambda epoch: SimpleNamespace(
+        model="ctr" if epoch else "", event_ts_us=epoch
+    )
+    job.store.checkpoints = lambda _: store
+    followed = (
+        {"other": SimpleNamespace(name="other", store="url", specs=job.layout.specs)}
+        if other
+        else {}
+    )
+    models = Mock(names=["job", *followed], followed=followed.get, faults={})
+    models.load.return_value = ServingRecord(held=held)
+    return holds.Holds(job, models, Mock()), models
+
+
+def test_a_hold_that_cannot_be_saved_is_retried_after_1_to_60_seconds_by_one_thread(scheduler):
+    job = Job(scheduler)
+    state, models = holding(job)
+    attempts = models.keep_held = Attempts(scheduler, StoreUnavailableError("down"))
+    state.set_hold(Hold(("first",), 0))
+    state.set_hold(Hold(("second",), 0))
+    scheduler.sleep(190.0)
+    attempts.error = None
+    scheduler.sleep(200.0)
+    assert (attempts.delays_s, len(job.messages)) == ([0, 1, 2, 4, 8, 16, 32, 60, 60, 60], 1)
+    models.keep_held = hang
+    assert seconds_of(scheduler, state.resume) == 5
+
+
+@pytest.mark.parametrize(
+    ("epoch", "is_successor", "message"),
+    [(5, False, "still paused"), (0, True, "still paused"), (0, False, "no longer paused")],
+)
+def test_a_pause_outlasts_a_restart_only_if_its_checkpoint_fits_the_model(
+    scheduler, epoch, is_successor, message
+):
+    job, at = Job(scheduler), Cursor(epoch, 1)
+    holding(job, HeldModels(7, True, (), at, {}))[0].restore(is_successor=is_successor)
+    is_paused = message == "still paused"
+    assert job.publishing == Publishing(is_paused, None, 7 * is_paused, at if epoch else None)
+    assert [message in logged for logged in job.messages] == [True]
+
+
+@pytest.mark.parametrize(
+    ("guard", "replicas", "is_held"), [("guard", 1, True), (None, 1, False), ("guard", 0, False)]
+)
+def test_a_hold_outlasts_a_restart_only_if_the_job_still_guards_and_serves(
+    scheduler, guard, replicas, is_held
+):
+    job = Job(scheduler)
+    job.plan.guard, job.plan.serve.replicas = guard, replicas
+    holding(job, HeldModels(7, False, ("bad data",), None, {}))[0].restore(is_successor=True)
+    assert (job.publishing.hold, job.messages) == (Hold(("bad data",), 7) if is_held else None, [])
+
+
+@pytest.mark.parametrize(
+    ("since_us", "before", "good_us", "epoch", "warns"),
+    [
+        (29, None, None, 2, False),
+        (30, None, None, 3, False),
+        (9, None, None, 4, False),
+        (99, 3, None, 3, False),
+        (99, 0, None, 1, False),
+        (99, None, 300, 3, False),
+        (99, None, 299, 2, False),
+        (99, None, 99, 1, True),
+    ],
+)
+def test_a_challenger_reverts_to_its_newest_checkpoint_from_before_the_hold_and_the_bad_data(
+    scheduler, monkeypatch, since_us, before, good_us, epoch, warns
+):
+    job, store = Job(scheduler), MemoryStore(scheduler)
+    unusable = {
+        5: {"model": "another"},
+        6: {"model": "other"},
+        7: {"positions": {}, "rows": {}},
+        8: {},
+    }
+    for number in range(1, 9):
+        made = make_manifest(number, [chain(0, number, ())], created_us=10 * number)
+        made = replace(made, event_ts_us=100 * number, **unusable.get(number, {}))
+        store.write(manifest_name(made.at), [encode_manifest(made)])
+        for name in names_of(made) if number != 8 else ():
+            store.write(name, [b""])
+    monkeypatch.setattr(holds, "open_location", lambda _: store)
+    others = {} if before is None else {"other": Cursor(before, 1)}
+    job.publishing = Publishing(
+        False, Hold(("bad data",), 0, good_us and Cursor(good_us, 1)), since_us, None, others
+    )
+    holding(job, other=store)[0].save()
+    assert job.publishing.others == {"other": Cursor(epoch, 1)}
+    assert list(CheckpointCatalog(store).survey().pins) == [f"held-by-job_{epoch}"]
+    assert ["may have trained on bad data" in message for message in job.messages] == [True] * warns
+
+
+@pytest.mark.parametrize(("waited_s", "commits"), [(0.9, 1), (1.1, 0)])
+def test_a_pause_commits_a_checkpoint_only_within_its_first_second(scheduler, waited_s, commits):
+    job = Job(scheduler)
+    state, _ = holding(job)
+    state._checkpoints.alone = lambda: nullcontext(scheduler.sleep(waited_s))
+    state.pause()
+    state.pause()
+    assert (state._checkpoints.commit.call_count, job.publishing.is_paused) == (commits, True)
+
+
+@pytest.fixture
+def scripted_guard(scheduler, monkeypatch):
+    """A guard of a scripted job with one worker, whose windows and detector record their calls."""
+    job = Job(scheduler, workers=1)
+    job.plan.store, job.plan.examples = None, Mock()
+    for name in ("ObservedColumns", "Guard", "GuardWindows"):
+        monkeypatch.setattr(f"trilith.cluster.coordinator.operations.guard.{name}", Mock())
+    guard = PublishingGuard(Mock(job=job, plan=job.plan, rolled_back=None), GuardSection())
+    guard._windows.closed.return_value, guard._windows.open.return_value, guard._guard.alarms = (
+        [],
+        None,
+        [],
+    )
+    return job, guard
+
+
+@pytest.mark.parametrize(
+    ("fields", "silent_s", "is_active"),
+    [
+        ({}, 2.2, True),
+        ({}, 2.3, False),
+        ({"phase": "finished"}, 1, False),
+        ({"phase": "paused"}, 1, False),
+        ({"observed": None}, 1, False),
+    ],
+)
+def test_windows_wait_only_for_workers_that_train_and_report(
+    scheduler, scripted_guard, fields, silent_s, is_active
+):
+    job, guard = scripted_guard
+    job.beat(0)
+    job.beat(1, **{"observed": "sums", "generation": 4} | fields)
+    for _ in range(2):
+        scheduler.sleep(silent_s / 2)
+        guard._windows.reset_mock()
+        guard.step()
+    assert list(guard._windows.closed.call_args.args[0]) == [("first", 4)] * is_active
+    assert [call.args for call in guard._windows.wait.call_args_list] == [
+        (("first", 4), pytest.approx(silent_s / 2, abs=0.01))
+    ] * is_active
+
+
+def test_an_alarm_in_an_open_window_holds_publishing_at_the_next_poll(scheduler, scripted_guard):
+    job, guard = scripted_guard
+    attempts = Attempts(scheduler)
+    guard._windows.open.return_value, guard._guard.look = (3, Mock(), 0.5), attempts
+    guard._coordinator.holds.set_hold = lambda hold: setattr(job.publishing, "hold", hold)
+    scheduler.spawn("guard", guard.run)
+    scheduler.sleep(1.2)
+    assert job.publishing.is_on
+    guard._guard.alarms = ["bad data"]
+    scheduler.sleep(1.0)
+    assert attempts.delays_s == [0.5] * 3
+    assert job.messages == [
+        "guard: publishing is held, replicas keep their current weights: bad data"
+    ]
+
+
+@pytest.mark.parametrize(
+    ("served", "live", "ready", "epoch"),
+    [
+        ({"job": 5, "other": 8}, "other", True, 5),
+        ({"job": 5, "other": 9}, "job", True, 5),
+        ({"job": 5, "other": 9}, "other", True, 0),
+        ({"job": 4}, "job", True, 0),
+        ({"job": None}, "job", True, 0),
+        ({"job": None}, "job", False, 5),
+    ],
+)
+def test_a_hold_is_reported_as_served_once_ready_replicas_have_reverted_the_own_and_the_live_model(
+    scripted_guard, served, live, ready, epoch
+):
+    job, guard = scripted_guard
+    job.publishing = Publishing(
+        hold=Hold(("bad data",), 0, Cursor(5, 1)), others={"other": Cursor(8, 1)}
+    )
+    for number, epochs in enumerate(({"job": 5}, served)):
+        models = [
+            SimpleNamespace(name=name, checkpoint=at and Cursor(at, 1))
+            for name, at in epochs.items()
+        ]
+        job.members.record_replica(
+            replica_heartbeat(
+                number, ready=ready or not number, models=SimpleNamespace(models=models, live=live)
+            )
+        )
+    assert guard.status().epoch == epoch
+
+
+def test_a_webhook_event_gets_four_attempts_and_closing_waits_for_a_limited_time(
+    scheduler, monkeypatch
+):
+    attempts = Attempts(scheduler)
+    monkeypatch.setattr(webhook, "_attempt", lambda *_: attempts() or "HTTP status 500")
+    hook = webhook.Webhook("http://hooks.invalid/secret")
+    for _ in range(3):
+        hook.tell({})
+    assert seconds_of(scheduler, lambda: hook.close(31.5)) == 31.5
+    hook.tell({})
+    scheduler.sleep(60.0)
+    assert attempts.delays_s == [1, 5, 25, 0]
+    assert (
+        sum("event to hooks.invalid: HTTP status 500" in event for event in scheduler.events) == 2
+    )
+
+
+def test_a_webhook_keeps_its_latest_hundred_events_and_resumes_after_a_rest(scheduler, monkeypatch):
+    posted = []
+    monkeypatch.setattr(
+        webhook,
+        "_attempt",
+        lambda _, event: posted.append(json.loads(event)["number"]) or scheduler.sleep(0.01),
+    )
+    hook = webhook.Webhook("http://hooks.invalid")
+    for numbers in (range(103), [103]):
+        with scheduler.atomic():
+            for number in numbers:
+                hook.tell({"number": number})
+        scheduler.sleep(5.0)
+    assert (posted, seconds_of(scheduler, lambda: hook.close(9.0))) == (list(range(3, 104)), 0)

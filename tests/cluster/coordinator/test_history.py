@@ -1,5 +1,7 @@
 """A job reports its progress through its history, and goes live only once a checkpoint holds all of it."""
 
+from __future__ import annotations
+
 from types import SimpleNamespace
 
 import pytest
@@ -151,3 +153,12 @@ def test_a_replaced_coordinator_stops_instead_of_switching(scheduler):
     (message,) = job.run(3.0).messages
     assert "has taken over" in message
     assert job.is_in_history
+
+
+def test_a_job_that_is_rolled_back_into_its_history_goes_live_again(scheduler):
+    job = Job(scheduler)
+    job.has_read_all = True
+    assert not job.run(3.5).is_in_history
+    job.is_in_history = True
+    scheduler.sleep(0.6)
+    assert (job.is_in_history, len(job.messages)) == (False, 2)

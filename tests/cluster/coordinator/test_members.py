@@ -1,9 +1,17 @@
 """Heartbeats are remembered for a limited time, and each assignment's examples are counted once."""
 
+from __future__ import annotations
+
+from types import SimpleNamespace
+from unittest.mock import Mock
+
 import pytest
 
+from tests.cluster.coordinator.scripted import Job, heartbeat, replica_heartbeat
 from trilith.base.clock import ManualClock
+from trilith.cluster.coordinator.heartbeats import Heartbeats
 from trilith.cluster.coordinator.members import Members
+from trilith.cluster.coordinator.training_state import TrainingState
 from trilith.ps.status import ReplicaStatus
 from trilith.serving.heartbeat import ReplicaHeartbeat
 from trilith.worker.heartbeat import WorkerHeartbeat
@@ -78,8 +86,8 @@ def test_removed_processes_are_forgotten_but_their_examples_are_kept():
 def test_the_examples_of_each_assignment_are_counted_once(heartbeats, examples):
     members = Members(ManualClock())
     members.reset(WorkerState(METRICS, examples=100), since=5)
-    for heartbeat in heartbeats:
-        members.record(heartbeat)
+    for sent in heartbeats:
+        members.record(sent)
     assert members.merged().examples == examples
     assert members.progress() == (examples, 0)
 
@@ -93,3 +101,167 @@ def test_counted_offsets_only_rise(scheduler):
     assert members.wait_counted({"p": 6}, 0.0)
     assert not members.wait_counted({"p": 8}, 0.0)
     assert not members.wait_counted({"unread": 1}, 0.0)
+
+
+def assigned(**train):
+    """Return a job whose only worker has its partitions, and the state of its training."""
+    job = Job(ManualClock(5_000_000), workers=1, **train)
+    job.beat()
+    job.ownership.review()
+    return job, TrainingState(job)
+
+
+@pytest.mark.parametrize(
+    ("changes", "is_finished"),
+    [
+        ({}, True),
+        ({"phase": "learning"}, False),
+        ({"phase": "failed"}, False),
+        ({"generation": 1}, False),
+        ({"generation": 3}, False),
+        ({"routing_version": (1, 1)}, False),
+        ({"routing_version": (2, 1)}, False),
+        ({"process": "other"}, False),
+    ],
+)
+def test_training_is_finished_only_on_the_current_assignment_and_leaders(changes, is_finished):
+    job, training = assigned()
+    version = job.leaders.routing_table.version
+    job.beat(**{"phase": "finished", "generation": 2, "routing_version": version} | changes)
+    assert (training.is_finished, training.has_read_all) == (is_finished, is_finished)
+    job.ownership.returned = {"retired"}
+    assert not training.is_finished
+
+
+def test_an_empty_source_is_finished_once_it_is_listed_and_all_shards_have_leaders():
+    job = Job(ManualClock(), names="")
+    training = TrainingState(job)
+    assert not training.is_finished
+    job.ownership.review()
+    assert training.is_finished
+    job.leaders.vacate(0)
+    assert not training.is_finished
+
+
+@pytest.mark.parametrize(
+    ("phase", "generation", "has_failed"),
+    [
+        ("failed", 2, True),
+        ("failed", 1, False),
+        ("failed", 3, False),
+        ("learning", 2, False),
+        ("dropped", 2, False),
+    ],
+)
+def test_only_a_failure_of_the_current_assignment_counts(phase, generation, has_failed):
+    job, training = assigned()
+    job.beat(phase=phase, generation=generation, error=ValueError())
+    assert (training.failure is not None, training.has_unusable_data) == (has_failed, False)
+
+
+@pytest.mark.parametrize(
+    ("most", "unusable", "seconds", "is_saved"),
+    [
+        (0.25, 9, 0, True),
+        (0.25, 10, 0, True),
+        (0.25, 11, 59.5, False),
+        (0.25, 11, 60, True),
+        (0.25, 11, 61, True),
+        (None, 99, 0, True),
+    ],
+)
+def test_a_run_with_too_many_invalid_records_is_not_saved_in_its_first_minute(
+    most, unusable, seconds, is_saved
+):
+    job = Job(ManualClock(5_000_000), max_unusable=most)
+    state = SimpleNamespace(examples=500, quarantine=SimpleNamespace(records=500))
+    job.members.states = lambda: [state]
+    training = TrainingState(job)
+    state.examples, state.quarantine.records = 530, 500 + unusable
+    job.clock.advance_s(seconds)
+    assert training.is_worth_saving() == is_saved
+
+
+def heartbeats_of(job):
+    supervisor, checkpoints = Mock(), SimpleNamespace(state_request=3, is_cutting=False)
+    return Heartbeats(job, supervisor, checkpoints, Mock()), supervisor
+
+
+def test_a_worker_gets_the_state_of_its_assignment_until_it_confirms_it():
+    job = Job(ManualClock(), workers=1)
+    job.members.reset(WorkerState(METRICS, examples=9), 0)
+    heartbeats, _ = heartbeats_of(job)
+    assert (heartbeats.of_worker(heartbeat()).assignment, job.lifecycle.woken.is_set()) == (
+        None,
+        True,
+    )
+    job.ownership.review()
+    job.lifecycle.woken.clear()
+    for generation in (None, 1, 2, 3):
+        desired = heartbeats.of_worker(heartbeat(generation=generation))
+        assert (desired.assignment.state is None, desired.state_request, desired.stop) == (
+            generation == 2,
+            3,
+            False,
+        )
+    assert not job.lifecycle.woken.is_set()
+    for job.processes[0] in ("another", "second"):
+        heartbeats.of_worker(heartbeat(process=job.processes[0]))
+        assert job.lifecycle.woken.is_set()
+        job.lifecycle.woken.clear()
+    heartbeats.end()
+    assert heartbeats.of_worker(heartbeat()).stop
+    assert heartbeats.of_replica(replica_heartbeat()).stop
+
+
+@pytest.mark.parametrize(
+    "sent", [heartbeat(1), heartbeat(2), heartbeat(process="old"), heartbeat(fingerprint="other")]
+)
+def test_a_surplus_replaced_or_incompatible_worker_is_not_recorded(sent):
+    job = Job(ManualClock(), workers=1)
+    desired = heartbeats_of(job)[0].of_worker(sent)
+    assert (desired.routing_table, job.members.workers()) == (job.leaders.routing_table, {})
+
+
+def test_only_shards_with_a_leader_are_suspected():
+    job = Job(ManualClock(), workers=1, shards=2)
+    heartbeats, supervisor = heartbeats_of(job)
+    job.leaders.vacate(0)
+    heartbeats.of_worker(heartbeat())
+    supervisor.suspect.assert_not_called()
+    heartbeats.of_worker(heartbeat(suspects=(0, 1, 2, 3)))
+    assert list(supervisor.suspect.call_args.args[0]) == [1]
+
+
+def test_a_replica_with_other_code_gets_no_leaders_and_each_of_its_processes_is_reported_once():
+    job = Job(ManualClock(), shards=2)
+    heartbeats, _ = heartbeats_of(job)
+    for process, code, messages in (
+        ("b", "older", 1),
+        ("b", "older", 1),
+        ("a", "an older", 2),
+        ("c", "older", 3),
+    ):
+        desired = heartbeats.of_replica(replica_heartbeat(process=process, fingerprint=code))
+        assert (desired.routing_table.leaders, len(job.messages)) == ((None, None), messages)
+    assert job.members.replicas() == []
+    assert heartbeats.of_replica(replica_heartbeat()).routing_table.is_whole
+    assert job.compatibility.rejection("replica 0") is None
+
+
+def test_only_heartbeats_with_new_examples_or_offsets_count_as_changes():
+    members, changes = Members(ManualClock()), []
+    assert members.changes == 0
+    for examples, at in ((5, 1), (5, 1), (6, 1), (6, 2), (6, 2), (4, 2)):
+        members.record(worker(0, examples=examples, counted={"p": at}))
+        changes.append(members.changes)
+    assert changes == [1, 1, 2, 3, 3, 4]
+
+
+def test_states_are_merged_again_only_after_a_heartbeat():
+    members = Members(ManualClock())
+    assert (members.merged(), members.progress()) == (None, (0, 0))
+    for number in range(3):
+        members.record(worker(number, examples=2))
+        assert members.merged() is members.merged()
+        assert members.merged().examples == 2 * (number + 1)

@@ -1,8 +1,13 @@
 """The forecast of a shard's memory, and its warnings."""
 
+from __future__ import annotations
+
+import re
+from dataclasses import replace
+
 import pytest
 
-from trilith.cluster.coordinator.memory import MemoryForecast
+from trilith.cluster.coordinator.memory import MemoryForecast, memory_problem
 from trilith.ps.status import ShardStatus
 
 
@@ -26,3 +31,37 @@ def test_the_time_left_follows_recent_growth():
     samples = {0: 0, 300: 0.4, 600: 0.4, 900: 0.4, 910: 0.1, 920: 0.2}
     left_s = [forecast.observe(status(fill), at).memory_full_in_s for at, fill in samples.items()]
     assert left_s == pytest.approx([None, 450, None, None, None, 80])
+
+
+@pytest.mark.parametrize(
+    ("fill", "left_s", "text"),
+    [
+        (0.49, 1.0, None),
+        (0.5, 86_400.0, None),
+        (0.5, 86_399.5, "50% of its memory limit of 1.0 GiB, and is full in"),
+        (0.79, None, None),
+        (0.8, None, "80% of its memory limit of 1.0 GiB$"),
+        (1.0, 0.0, "100% .* no longer grow"),
+        (1.5, 0.0, "100% .* no longer grow"),
+    ],
+)
+def test_a_shard_warns_at_80_percent_or_from_50_if_it_is_full_within_a_day(fill, left_s, text):
+    found = memory_problem(replace(status(fill), memory_full_in_s=left_s))
+    assert found is None if text is None else re.search(text, found.text)
+
+
+def test_a_full_shard_has_no_time_left_and_warns_once_an_hour():
+    logged = []
+    forecast = MemoryForecast(logged.append)
+    for now_s, fill, warnings in ((5, 1.0, 1), (3_604.5, 1.5, 1), (3_605, 1.5, 2), (3_606, 1.5, 2)):
+        assert (forecast.observe(status(fill), now_s).memory_full_in_s, len(logged)) == (
+            0,
+            warnings,
+        )
+
+
+def test_growth_is_measured_over_five_to_ten_minutes():
+    forecast = MemoryForecast(pytest.fail)
+    samples = {100: 0.0, 399: 0.1, 400: 0.1, 699: 0.2, 700: 0.2}
+    left_s = [forecast.observe(status(fill), at).memory_full_in_s for at, fill in samples.items()]
+    assert left_s == pytest.approx([None, 9 * 299, 9 * 300, 4 * 599, 8 * 300])

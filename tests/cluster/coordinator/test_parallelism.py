@@ -1,7 +1,10 @@
 """The number of active workers follows the model's age and the stream's density."""
 
+from __future__ import annotations
+
 import pytest
 
+from trilith.cluster.coordinator import pace
 from trilith.cluster.coordinator.parallelism import Parallelism
 from trilith.job.schema.train_section import TrainSection
 
@@ -61,3 +64,39 @@ def test_threads_are_limited_to_the_cpus():
 
 def test_all_workers_are_active_on_request():
     assert Training(0, cpus=1, active_workers="all").active_after(0.1) == [8]
+
+
+@pytest.mark.parametrize(("batches", "active"), [(15.99, 8), (16, 1)])
+def test_density_is_sampled_over_at_least_sixteen_batches(batches, active):
+    training = Training()
+    training.parallelism.observe(
+        training.examples + int(batches * BATCH), training.time_us + 10**10
+    )
+    assert training.parallelism.limit(8).workers == active
+
+
+@pytest.mark.parametrize(
+    ("density", "workers", "active"), [(6, 6, 6), (6, 7, 4), (6, 5, 5), (0.5, 2, 1)]
+)
+def test_all_workers_are_active_if_each_gets_a_batch_in_a_minute(density, workers, active):
+    training = Training()
+    training.active_after(density)
+    assert training.parallelism.limit(workers).workers == active
+
+
+def test_unknown_or_earlier_event_times_do_not_make_a_stream_sparse():
+    parallelism = Parallelism(TrainSection(batch_size=BATCH), None)
+    assert parallelism.limit(8) == (
+        1,
+        f"the model is young; more workers start at {2 * AGE:,} examples",
+    )
+    for number, time_us in enumerate((0, 0, 10**15, 10**15 - 1, 10**14), 100):
+        parallelism.observe(number * AGE, time_us)
+        assert parallelism.limit(8).workers == 8
+
+
+def test_the_pace_of_a_job_grows_with_its_size():
+    assert [pace.beat_s(workers) for workers in (1, 33, 100)] == [0.25, 0.66, 2]
+    assert [pace.review_s(workers) for workers in (1, 50)] == [0, 0.5]
+    assert [pace.poll_s(shards) for shards in (1, 17)] == [0, 17 / 16]
+    assert [pace.metrics_age_s(workers) for workers in (1, 4, 5, 40)] == [0, 0, 0.25, 2]

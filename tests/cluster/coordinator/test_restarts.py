@@ -1,18 +1,24 @@
 """A restarted job takes up its hold, its stage and its retention where they were."""
 
+from __future__ import annotations
+
 from dataclasses import replace
 from types import SimpleNamespace
 
 import pytest
 
+from tests.cluster.coordinator.scripted import Job, seconds_of
 from tests.cluster.coordinator.world import NEVER_S
-from trilith.base.errors import NoStoreError, SpecError
+from trilith.base.clock import ManualClock
+from trilith.base.errors import JobBusyError, NoStoreError, SpecError
 from trilith.cluster.coordinator.operations import guard
 from trilith.cluster.coordinator.ownership import Partitions
 from trilith.cluster.coordinator.recovery import FittedPlan, check_plan
 from trilith.ingest.errors import SourceError
 from trilith.ps.store.catalog import CheckpointCatalog
-from trilith.ps.store.names import SERVING
+from trilith.ps.store.definition import Definition, read_definition
+from trilith.ps.store.manifest import encode_manifest
+from trilith.ps.store.names import SERVING, manifest_name
 from trilith.ps.store.resume import ResumeSpec
 
 
@@ -156,3 +162,96 @@ def test_a_deleted_partition_is_assigned_in_its_stage_if_shards_differ_in_it(sta
     found, _ = partitions(is_staged=True)
     found.stage, found.uneven = stage, frozenset({"history@5/gone", "live@5/gone", "live@5/a"})
     assert found.names(()) == names
+
+
+@pytest.mark.parametrize(
+    ("settings", "has_store", "threads"),
+    [
+        ({}, True, {"commit", "lease"}),
+        ({"replicas": 1}, True, {"commit", "lease", "seal"}),
+        ({"standbys": 1}, True, {"commit", "lease", "seal"}),
+        ({}, False, {"seal"}),
+    ],
+)
+def test_a_job_runs_only_the_tasks_that_it_needs_and_none_after_it_is_abandoned(
+    make_world, settings, has_store, threads
+):
+    world = make_world(shards=1, workers=0, **settings)
+    if not has_store:
+        world.cluster.plan = replace(world.cluster.plan, store=None)
+    coordinator = world.start()
+    assert {thread.name for thread in coordinator._threads} == {
+        "supervise",
+        "deal",
+        "watch",
+        *threads,
+    }
+    running = [
+        *coordinator._threads,
+        *([coordinator.job.store.maintenance._thread] if has_store else []),
+    ]
+    coordinator.abandon()
+    assert not any(thread.is_alive() for thread in running)
+
+
+def test_only_a_fresh_start_repeats_the_warnings_and_writes_the_definition(make_world):
+    world = make_world(shards=1, workers=0)
+    cluster, first = world.cluster, Definition("first", "")
+    cluster.plan = replace(
+        cluster.plan, warnings=("a warning",), data_notes=lambda _: ["a note"], definition=first
+    )
+    barrier = world.start().job.barrier.raise_()
+    cluster.plan = replace(cluster.plan, definition=Definition("second", ""))
+    assert world.replace_coordinator().job.barrier.raise_() > barrier + 1_000_000
+    assert (world.messages, read_definition(cluster.store)) == (["a warning", "a note"], first)
+
+
+def test_a_job_that_lacks_a_leader_names_the_shard_and_the_reason(make_world):
+    world = make_world(workers=0)
+    coordinator = world.start()
+    world.leader(1).kill()
+    world.scheduler.sleep(1.0)
+
+    def wait():
+        with pytest.raises(
+            JobBusyError,
+            match=r"ready within 3 s: shard 1 has no leader yet: .*no process is running",
+        ):
+            coordinator.wait_whole(3.0)
+
+    assert seconds_of(world.scheduler, wait) == 3
+
+
+def test_a_change_of_stage_lists_its_partitions_at_once_and_forgets_uneven_ones():
+    job = Job(ManualClock(), workers=1)
+    job.ownership._partitions, _ = partitions(is_staged=True)
+    job.ownership.record_uneven(frozenset({"history@5/gone"}))
+    job.beat()
+    for stage, names in (
+        (None, ("history@5/a", "history@5/gone")),
+        ("history", ("history@5/a", "history@5/gone")),
+        ("live", ("live@5/a",)),
+        ("history", ("history@5/a",)),
+    ):
+        job.ownership.revoke({}, None, stage=stage)
+        job.ownership.review()
+        assert (job.assignment(0).partitions, job.ownership.is_in_history) == (
+            names,
+            stage != "live",
+        )
+
+
+def test_a_second_stop_returns_the_same_checkpoint_and_lost_metrics_are_reported(make_world):
+    world = make_world(shards=1, checkpoint_every_s=NEVER_S)
+    world.start()
+    world.train_to(None)
+    last = world.coordinator.stop()
+    assert world.coordinator.stop(to_end=True) == last
+    world.cluster.store.observers.clear()  # the checker would miss the workers' state
+    world.cluster.store.write(manifest_name(last.at), [encode_manifest(replace(last, worker=b""))])
+    world.cluster.shut_down()
+    world.cluster.new_coordinator(successor=False).abandon()
+    assert ", 0 examples, from" in world.messages[0]
+    assert (
+        world.messages[1] == "reset on resume: all metrics, because the saved worker state is lost"
+    )

@@ -1,9 +1,18 @@
 """The numbers of workers and replicas change while a job runs."""
 
+from __future__ import annotations
+
+from contextlib import nullcontext
+from types import SimpleNamespace
+
 import pytest
 
+from tests.cluster.coordinator.scripted import Job
 from trilith.base.errors import OperationCancelledError, SpecError
 from trilith.cluster.coordinator import pace
+from trilith.cluster.coordinator.operation_tracker import Operations
+from trilith.cluster.coordinator.operations.scaling import scale
+from trilith.cluster.coordinator.reports import ScaleReport
 from trilith.cluster.coordinator.status import unusable_processes
 
 
@@ -64,3 +73,35 @@ def test_impossible_requests_are_rejected(make_world, replicas, wanted, message)
     world.target.pause("publishing")
     with pytest.raises(SpecError, match=message):
         world.target.scale(**wanted)
+
+
+@pytest.mark.parametrize(
+    ("workers", "copies", "size", "pauses"),
+    [
+        (None, None, (2, 6), False),
+        (1, None, (1, 6), True),
+        (1_024, 64, (1_024, 192), False),
+        (None, 1, (2, 3), False),
+    ],
+)
+def test_each_part_gets_its_copies_and_training_pauses_only_to_remove_workers(
+    scheduler, workers, copies, size, pauses
+):
+    job, barriers = Job(scheduler, workers=2), []
+    job.processes.clear()
+    job.fleet.replicas, job.plan.serve.parts, job.plan.cluster = (
+        6,
+        3,
+        SimpleNamespace(start_timeout_s=30.0),
+    )
+    job.fleet.scaling.return_value = nullcontext(lambda: barriers.append(job.barrier.number))
+    operations = Operations(scheduler, job.notify)
+    with operations.begun("scale") as requested:
+        report = scale(
+            SimpleNamespace(job=job, plan=job.plan, operations=operations),
+            workers,
+            copies,
+            requested,
+        )
+    assert job.fleet.scaling.call_args.args[:3] == (*size, 600)
+    assert (report, barriers) == (ScaleReport(size[0], size[1] // 3, 0), [1 if pauses else None])

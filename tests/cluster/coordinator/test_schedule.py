@@ -2,11 +2,17 @@
 
 from __future__ import annotations
 
+from unittest.mock import Mock
+
+import numpy as np
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from trilith.cluster.coordinator.schedule import IntervalTimer
+from tests.cluster.coordinator.scripted import Attempts, Job
+from trilith.base.errors import FencedError
+from trilith.cluster.coordinator.schedule import IntervalTimer, Schedule
+from trilith.ps.store.settings import StoreSection
 
 
 def due_at(every_s: float, polls: list[float]) -> list[float]:
@@ -45,3 +51,101 @@ def test_what_was_late_is_not_caught_up_on_in_a_burst(every: float, gaps: list[f
 def test_an_interval_below_that_of_the_polls_is_due_at_each(every: float) -> None:
     polls = [i / 7 for i in range(1, 50)]
     assert due_at(every, polls) == polls
+
+
+@pytest.mark.parametrize(
+    ("polls", "due"),
+    [
+        ([*range(10), 9.75], [9.75]),
+        ([*range(10), 9.6], []),
+        ([4, 8], [8]),
+        ([6.5], []),
+        ([7], [7]),
+        (list(range(100, 117)), [100, 105, 115]),
+    ],
+)
+def test_a_poll_counts_if_the_next_would_be_further_from_the_due_time(polls, due):
+    assert due_at(10.0, polls) == due
+
+
+def running(job, task, checkpoints, seconds, is_worth_saving=lambda: True):
+    job.clock.spawn(task, getattr(Schedule(job, checkpoints, is_worth_saving), task))
+    job.clock.sleep(seconds)
+
+
+@pytest.mark.parametrize(
+    ("workers", "every_s", "delay_s"),
+    [(1, None, 1), (1, 0.5, 0.5), (1, 15.0, 15), (100, 1.0, 5), (1, 1e-9, 0.005)],
+)
+def test_checkpoints_follow_their_interval_unless_they_are_not_worth_saving(
+    scheduler, workers, every_s, delay_s
+):
+    job, attempts, is_wanted = (
+        Job(scheduler, workers=workers),
+        Attempts(scheduler),
+        Mock(return_value=True),
+    )
+    job.plan.store = StoreSection("store", every_s)
+    running(job, "commit", Mock(commit=attempts), 4.5 * delay_s, is_wanted)
+    is_wanted.return_value = False
+    scheduler.sleep(3 * delay_s)
+    assert np.diff(attempts.times_s) == pytest.approx([delay_s] * 3, rel=0.02)
+
+
+def test_the_lease_is_renewed_every_five_seconds_until_another_coordinator_has_it(scheduler):
+    job = Job(scheduler)
+    attempts = job.store.check = Attempts(scheduler)
+    running(job, "renew", None, 11.0)
+    attempts.error = FencedError("store", 1, 2)
+    scheduler.sleep(60.0)
+    assert attempts.delays_s == [5, 5]
+    assert ["has taken over" in message for message in job.messages] == [True]
+
+
+class Seals(Attempts):
+    """The checkpoints of a job that trains without a pause."""
+
+    def __init__(self, job, takes_s=0.0):
+        super().__init__(job.clock)
+        self.job, self.takes_s, self.seals, self.sealed_s, self.deadlines_s = (
+            job,
+            takes_s,
+            0,
+            0.0,
+            set(),
+        )
+
+    def record(self):
+        self.seals, self.sealed_s = self.seals + 1, self.clock.monotonic_s()
+        self.job.members.changes += 1
+
+    def seal(self, deadline_s):
+        self()
+        self.record()
+        self.deadlines_s.add(deadline_s)
+        self.clock.sleep(self.takes_s)
+
+
+@pytest.mark.parametrize(
+    ("every_s", "takes_s", "delay_s", "deadline_s"),
+    [(0.25, 0, 0.25, 1), (4, 1, 4, 4), (4, 3, 5, 4)],
+)
+def test_versions_follow_the_sync_interval_but_leave_half_of_it_to_training(
+    scheduler, every_s, takes_s, delay_s, deadline_s
+):
+    job = Job(scheduler)
+    job.plan.serve.sync_interval_s, seals = every_s, Seals(job, takes_s)
+    running(job, "seal", seals, every_s + 3.5 * delay_s)
+    assert (seals.delays_s, seals.deadlines_s) == ([delay_s] * 3, {deadline_s})
+
+
+@pytest.mark.parametrize(("after_s", "delay_s"), [(1.9, 4), (2.1, 6.1), (3.5, 7.5)])
+def test_a_checkpoint_in_the_second_half_of_the_interval_replaces_the_next_version(
+    scheduler, after_s, delay_s
+):
+    job = Job(scheduler)
+    job.plan.serve.sync_interval_s, seals = 4.0, Seals(job)
+    running(job, "seal", seals, 4 + after_s)
+    seals.record()
+    scheduler.sleep(4.5)
+    assert seals.delays_s == [delay_s]

@@ -2,16 +2,34 @@
 
 from __future__ import annotations
 
+from contextlib import nullcontext
 from dataclasses import replace
+from types import SimpleNamespace
 from typing import TYPE_CHECKING
+from unittest.mock import Mock
 
+import numpy as np
 import pytest
 
+from tests.cluster.coordinator.scripted import Attempts, Job, replica_heartbeat
+from tests.ps.store.manifests import chain, make_manifest
+from tests.simulation.threads import Event
 from trilith.base.clock import ManualClock
-from trilith.cluster.coordinator.trainers import REPLACED_WITHIN_S, TrainerLeaseMonitor
+from trilith.base.errors import SpecError, StoreUnavailableError
+from trilith.cluster.coordinator import model_scores, trainers
+from trilith.cluster.coordinator.model_choice import ModelChoice
+from trilith.cluster.coordinator.operations import models
+from trilith.cluster.coordinator.reports import Trainer
+from trilith.cluster.coordinator.trainers import REPLACED_WITHIN_S, TrainerLeaseMonitor, Trainers
 from trilith.ps.store.lease import LEASE_S, acquire_lease
 from trilith.ps.store.lease_record import LeaseHolder
+from trilith.ps.store.manifest import encode_manifest
+from trilith.ps.store.names import manifest_name
 from trilith.ps.store.opening import open_location
+from trilith.ps.store.serving_record import HeldModels, ModelSource, ServingRecord
+from trilith.serving.server.served_models import ModelsReport, ModelStatus
+from trilith.worker.metrics.progressive import MetricsSpec, ProgressiveMetrics
+from trilith.worker.state import WorkerState
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -101,3 +119,211 @@ def test_a_coordinator_that_a_cluster_replaces_is_given_time_for_it(location: Lo
 
 def test_a_store_without_a_lease_says_nothing(location: Location) -> None:
     assert TrainerLeaseMonitor("candidate", location, ManualClock(0)).look().state == "unknown"
+
+
+@pytest.mark.parametrize(
+    ("every_s", "silent_s"), [(None, 42), (3.5, 42), (4.0, 10), (5.0, 12), (30.0, 42)]
+)
+def test_a_job_is_silent_two_seconds_after_its_second_missed_renewal(location, every_s, silent_s):
+    clock = ManualClock(1_000_000_000)
+    lease, signs = (
+        taken(location, clock, elsewhere()),
+        TrainerLeaseMonitor("candidate", location, clock),
+    )
+    signs.look()
+    if every_s is not None:
+        clock.advance_s(every_s)
+        lease.renew(admin="ml-7:8600")
+    assert (signs.look().silent_s, signs.look().ended_us) == (0, None)
+    for seconds, state in (
+        (silent_s, "alive"),
+        (0.5, "silent"),
+        (LEASE_S - silent_s - 0.5, "silent"),
+        (0.5, "vanished"),
+    ):
+        clock.advance_s(seconds)
+        assert signs.look().state == state
+
+
+def test_a_new_process_does_not_inherit_the_renewal_interval(location):
+    clock = ManualClock(1_000_000_000)
+    signs = TrainerLeaseMonitor("candidate", location, clock)
+    for nonce in "bca":
+        lease = taken(location, clock, replace(elsewhere(), nonce=nonce))
+        signs.look()
+        clock.advance_s(13.0)
+        assert signs.look().state == "alive"
+        for seconds in (0.0, 5.0):
+            clock.advance_s(seconds)
+            lease.renew()
+            signs.look()
+        clock.advance_s(5.0)
+
+
+@pytest.mark.parametrize(
+    ("is_dead", "ago_s", "state"),
+    [
+        (False, -5, "alive"),
+        (False, 500, "silent"),
+        (True, 29.5, "replacing"),
+        (True, 30, "vanished"),
+    ],
+)
+def test_the_silence_of_a_job_on_this_machine_counts_from_its_last_renewal(
+    location, is_dead, ago_s, state
+):
+    holder = here(is_replaced=True)
+    taken(location, ManualClock(1_000_000_000), dead(holder) if is_dead else holder)
+    found = TrainerLeaseMonitor(
+        "candidate", location, ManualClock(int((1_000 + ago_s) * 1e6))
+    ).look()
+    assert (found.state, found.silent_s) == (state, max(ago_s, 0))
+
+
+def test_a_trainer_is_polled_every_second_for_as_long_as_its_model_is_served(
+    scheduler, monkeypatch
+):
+    attempts = Attempts(scheduler, StoreUnavailableError("down"))
+    monkeypatch.setattr(trainers, "open_location", attempts)
+    monitor = Trainers(scheduler, Event())
+    for _ in range(2):
+        monitor.follow([SimpleNamespace(name="other", added=1, store="url")])
+    for seconds, trainer in ((9.5, None), (1.0, Trainer("other", "url", "unknown"))):
+        scheduler.sleep(seconds)
+        assert (monitor.of("other"), monitor.of("served")) == (trainer, None)
+    monitor.follow([])
+    scheduler.sleep(5.0)
+    assert attempts.delays_s == [1] * 10
+
+
+@pytest.mark.parametrize(
+    "worker",
+    [
+        None,
+        b"",
+        b"damaged",
+        WorkerState({}).encode(),
+        WorkerState({"spec": {"heads": 7}}).encode(),
+        WorkerState({"spec": MetricsSpec().to_dict()}).encode(),
+    ],
+)
+def test_a_challenger_whose_metrics_are_unreadable_has_no_windows_to_compare(location, worker):
+    made = replace(make_manifest(1, [chain(0, None, ())]), worker=worker or b"")
+    if worker is not None:
+        location.write(manifest_name(made.at), [encode_manifest(made)])
+    assert model_scores._stored(SimpleNamespace(store=location.url)) == {}
+    assert model_scores._stored(SimpleNamespace(store="a::b://unsupported")) == {}
+
+
+def test_a_challenger_is_scored_by_the_metrics_in_its_newest_checkpoint(location):
+    def state(score):
+        metrics, labels = ProgressiveMetrics(spec), np.ones(2, np.float32)
+        for second in range(3):
+            metrics.update(labels * score, labels, np.full(2, second * 1_000_000))
+        return WorkerState(metrics.to_dict())
+
+    spec = MetricsSpec(2, 2, window_s=1.0, frozen_s=None)
+    made = replace(make_manifest(1, [chain(0, None, ())]), worker=state(0.25).encode())
+    location.write(manifest_name(made.at), [encode_manifest(made)])
+    job = Job(ManualClock(), metrics=spec)
+    job.members.reset(state(0.5), 0)
+    choice = SimpleNamespace(
+        names=["job", "unread", "other"],
+        live="job",
+        followed={"other": SimpleNamespace(store=location.url)}.get,
+    )
+    scores = model_scores.model_scores(SimpleNamespace(models=choice, job=job))
+    assert {name: score.difference for name, score in scores.items()} == pytest.approx(
+        {"job": 0, "other": np.log(2)}, rel=1e-5
+    )
+
+
+@pytest.mark.parametrize(
+    ("replicas", "serve", "why"),
+    [
+        (0, {}, "has no servers"),
+        (1, {"is_multiprocess": True}, "serve.processes: 1"),
+        (1, {"parts": 2}, "serve.parts: 1"),
+    ],
+)
+def test_a_job_that_cannot_serve_its_stored_challengers_says_why_and_keeps_them_stored(
+    replicas, serve, why
+):
+    job, stored = Job(ManualClock()), ServingRecord(1, sources=(ModelSource("other", ""),))
+    job.fleet.replicas, job.store.serving, job.store.keep_serving = replicas, lambda: stored, Mock()
+    vars(job.plan.serve).update(serve)
+    choice = ModelChoice(job)
+    choice.load()
+    choice.begin()
+    assert (choice.names, [why in message for message in job.messages]) == (["job"], [True])
+    choice.keep_held(held := HeldModels(0, True, (), None, {}))
+    job.store.keep_serving.assert_called_once_with(replace(stored, held=held))
+
+
+def test_an_unchanged_serving_record_is_written_only_after_a_failed_write():
+    job = Job(ManualClock())
+    write = job.store.keep_serving = Mock(side_effect=[StoreUnavailableError("down"), None])
+    choice = ModelChoice(job)
+    choice.keep_held(None)
+    with pytest.raises(StoreUnavailableError):
+        choice.keep_held(HeldModels(0, True, (), None, {}))
+    for _ in range(2):
+        choice.keep_held(None)
+    assert write.call_count == 2
+
+
+@pytest.mark.parametrize(
+    ("columns", "store", "new_columns", "why"),
+    [
+        ({"own": True, "served": True}, "other", False, None),
+        ({"new": False}, "other", True, None),
+        ({"new": False}, "other", False, "reads new, which no served model reads"),
+        ({"new": True, "newer": False}, "other", True, "requires new, which"),
+        ({}, "store", True, "belongs to this job"),
+        ({}, "the other", True, None),
+    ],
+)
+def test_a_challenger_needs_its_own_store_and_columns_that_requests_can_lack(
+    monkeypatch, columns, store, new_columns, why
+):
+    job = Job(ManualClock())
+    job.fleet.replicas, job.plan.examples = 1, SimpleNamespace(features={"own": True})
+    monkeypatch.setattr(
+        models,
+        "input_fields",
+        lambda read: {name: SimpleNamespace(required=read[name]) for name in read},
+    )
+    choice = Mock(
+        names=["job", "served"],
+        followed={"served": SimpleNamespace(features={"served": False})}.get,
+    )
+    choice.read.return_value = SimpleNamespace(name="new", store=store, features=columns)
+    coordinator = SimpleNamespace(job=job, plan=job.plan, models=choice)
+    with pytest.raises(SpecError, match=why) if why else nullcontext():
+        models.add_model(coordinator, None, 0.0, new_columns=new_columns)
+    assert choice.change.called == (why is None)
+
+
+@pytest.mark.parametrize(
+    ("state", "advice"),
+    [
+        ("vanished", "its job has died: start it again"),
+        ("ended", "its job has ended"),
+        ("silent", "check that its job"),
+    ],
+)
+def test_a_challenger_that_lags_on_a_live_replica_is_rejected_with_advice_for_its_job(
+    state, advice
+):
+    job = Job(ManualClock())
+    statuses = (
+        ModelStatus("job", True, 0.0, 9_000_000, 0, 0),
+        ModelStatus("other", True, 0.0, 2_000_000, 0, 0),
+    )
+    job.members.record_replica(replica_heartbeat(0, models=ModelsReport(1, "job", statuses)))
+    job.members.record_replica(replica_heartbeat(1))
+    job.fleet.absent = lambda: {"replica-1": "killed"}
+    choice = Mock(names=["job", "other"], live="job", faults={})
+    choice.trainers.of.return_value = Trainer("other", "url", state)
+    with pytest.raises(SpecError, match=f"is 7 s of event time behind .*; {advice}"):
+        models.promote(SimpleNamespace(job=job, models=choice), "other", max_behind_s=6.5)

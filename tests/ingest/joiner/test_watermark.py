@@ -1,6 +1,11 @@
 """The exact watermark of live streams: their lateness, idle partitions and pauses. Time is simulated."""
 
+from __future__ import annotations
+
+import os
 from collections import deque
+from contextlib import closing
+from unittest.mock import Mock
 
 import numpy as np
 import pyarrow as pa
@@ -8,10 +13,14 @@ import pytest
 
 from tests.ingest.joiner.streams import ListSink
 from tests.simulation.environment import simulation
-from trilith.ingest.joiner.inputs import JoinInputs
+from trilith.base.clock import ManualClock
+from trilith.ingest.errors import JoinStoreError
+from trilith.ingest.joiner import process
+from trilith.ingest.joiner.inputs import JoinInputs, StreamChunk
 from trilith.ingest.joiner.process import JoinerProcess, JoinPlan
 from trilith.ingest.joiner.records import BEFORE_ALL
 from trilith.ingest.joiner.spec import JoinSpec, LabelSpec
+from trilith.ingest.joiner.store import Changes, JoinState, JoinStore, saved_state
 from trilith.ingest.stream.events import EventChunk
 from trilith.ps.stream import Span
 
@@ -221,3 +230,158 @@ def test_a_stream_rests_after_records_and_is_polled_less_often_once_it_is_idle(s
     assert waits_s == []
     read_for(scheduler, inputs, 2.0)
     assert waits_s[0] == busy_s
+
+
+class Scripted:
+    """A joiner process whose inputs the test hands over one by one, at times that it chooses."""
+
+    def __init__(self, folder, monkeypatch, **settings):
+        self.clock, self.sink, self.read = ManualClock(1_000 * SECOND_US), ListSink(), 0
+        self.inputs = Mock(
+            have_ended=False,
+            positions={},
+            newest_us=0,
+            latest_us=10**15,
+            **{"watermark_us.return_value": 0},
+        )
+        self.opened = Mock(return_value=self.inputs)
+        monkeypatch.setattr(process, "JoinInputs", self.opened)
+        spec = JoinSpec((LabelSpec("click", "click", SECOND_US),))
+        self.process = JoinerProcess(
+            JoinPlan(spec, Live(None), Live(None), self.sink, folder, **settings), self.clock
+        )
+
+    def advance(self, rows=0, seconds=0.0, text=""):
+        """Let time pass and read some impressions. Return the numbers of joined and of committed ones."""
+        self.clock.advance_s(seconds)
+        offsets, self.read = np.arange(self.read, self.read + rows), self.read + rows
+        batch = pa.record_batch(
+            {"request_id": offsets, "event_ts_us": offsets, "text": [text] * rows}
+        )
+        chunk = EventChunk(Span("0", self.read - rows, self.read), offsets, batch)
+        self.inputs.take.return_value = StreamChunk("impressions", chunk) if rows else None
+        self.process.advance()
+        return self.process.counts.impressions, self.process._state.counts.impressions
+
+    @property
+    def waited_s(self):
+        return pytest.approx(self.inputs.take.call_args.args[0])
+
+
+def test_live_records_are_gathered_for_a_tenth_of_a_second_and_committed_on_time(
+    tmp_path, monkeypatch
+):
+    job = Scripted(tmp_path, monkeypatch, commit_every_s=0.25)
+    with job.process:
+        assert job.opened.call_args.kwargs == {
+            "newest_us": BEFORE_ALL,
+            "lateness_us": 10 * SECOND_US,
+            "idle_s": 10,
+            "max_ahead_us": 300 * SECOND_US,
+            "away_us": 0,
+            "rest_s": 0.05,
+        }
+        for rows, seconds, counts, waited_s in (
+            (0, 0, (0, 0), 0),
+            (0, 0, (0, 0), 0.5),
+            (1, 0, (1, 0), 0.5),
+            (1, 0.0625, (1, 0), 0.05),
+            (1, 0.03125, (1, 0), 0.1 - 0.09375),
+            (0, 0.09375, (3, 0), 0),
+            (1, 0, (3, 0), 0.05),
+            (0, 0, (3, 0), 0.05),
+            (0, 0.0625, (4, 4), 0),
+        ):
+            assert (job.advance(rows, seconds), job.waited_s) == (counts, waited_s)
+        state = job.process._state
+        job.advance(seconds=9.0)
+        assert (job.process._state is state, job.waited_s) == (True, 0.5)
+
+
+def test_a_full_chunk_is_joined_at_once_and_many_records_are_committed_early(tmp_path, monkeypatch):
+    monkeypatch.setattr(process, "DEFAULT_CHUNK_ROWS", 3)
+    monkeypatch.setattr(process, "_MOST_UNSAVED", 7)
+    job = Scripted(tmp_path, monkeypatch)
+    with job.process:
+        found = [job.advance(rows) for rows in (1, 2, 1, 2, 1, 3, 3, 4)]
+    assert found == [(1, 0), (1, 0), (4, 0), (4, 0), (7, 7), (10, 7), (13, 7), (17, 17)]
+
+
+def test_large_records_are_joined_at_8_mib_and_their_examples_are_committed_at_a_limit(
+    tmp_path, monkeypatch
+):
+    monkeypatch.setattr(process, "_MOST_UNWRITTEN_BYTES", 12 << 20)
+    job = Scripted(tmp_path, monkeypatch)
+    job.inputs.watermark_us.return_value = 2 * SECOND_US
+    with job.process:
+        found = [job.advance(1, text="x" * (mib << 20)) for mib in (1, 7, 1, 8)]
+    assert (found, job.sink.last_sequence) == ([(1, 0), (1, 0), (3, 0), (4, 4)], 1)
+
+
+@pytest.mark.parametrize(("watermark_s", "held_s"), [(None, 0), (95, 0), (90, 0), (60, 30)])
+def test_a_restart_adds_the_downtime_to_the_time_that_the_watermark_was_held_back(
+    tmp_path, monkeypatch, watermark_s, held_s
+):
+    state = JoinState(
+        newest_us=100 * SECOND_US,
+        watermark_us=watermark_s * SECOND_US if watermark_s else BEFORE_ALL,
+    )
+    with closing(JoinStore(tmp_path)) as store:
+        store.commit(state, Changes(), None, newest=0, full=[], oldest_us=0)
+    os.utime(tmp_path / "data.mdb", (993, 993))
+    job = Scripted(tmp_path, monkeypatch)
+    with job.process:
+        assert job.opened.call_args.kwargs["away_us"] == (7 + held_s) * SECOND_US
+
+
+@pytest.mark.parametrize(
+    ("saved", "partitioner", "why"),
+    [
+        ({}, "murmur2", "by xxh3, not by murmur2"),
+        ({"partitioner": "murmur2"}, None, "by murmur2, not by xxh3"),
+        ({"partitioner": "crc32"}, "murmur2", "by crc32, not by murmur2"),
+        ({"partitions": 2}, None, "wrote 2 partitions of examples, but only 1 are open"),
+    ],
+)
+def test_a_state_with_another_split_is_rejected_and_its_folder_is_released(
+    tmp_path, monkeypatch, saved, partitioner, why
+):
+    with closing(JoinStore(tmp_path)) as store:
+        store.commit(JoinState(**saved), Changes(), None, newest=0, full=[], oldest_us=0)
+    with pytest.raises(JoinStoreError, match=why):
+        Scripted(tmp_path, monkeypatch, partitioner=partitioner)
+    assert saved_state(tmp_path) == JoinState(**saved)
+
+
+def test_an_idle_stream_is_polled_less_often_after_a_hundred_empty_polls(scheduler):
+    source, waits_s = Live(scheduler), []
+    source.wait = lambda timeout_s: scheduler.sleep(waits_s.append(timeout_s) or timeout_s)
+    source.add(100)
+    read_for(scheduler, opened(scheduler, source), 6.0)
+    assert waits_s[:102] == [0.05] * 100 + [0.25] * 2
+
+
+def test_a_shared_source_passes_on_its_own_records_and_announces_new_partitions(scheduler):
+    source = Live(scheduler)
+    source.has_new_partitions, source.own = False, lambda chunk: ("own", chunk.columns.num_rows)
+    inputs = opened(scheduler, source)
+    source.add(1, 2)
+    source.names = ["0", "1"]
+    assert (inputs.take(1.0) or inputs.take(1.0), list(inputs.positions[0])) == (
+        (0, ("own", 2)),
+        ["0"],
+    )
+    source.has_new_partitions = True
+    inputs.take(0.0)
+    assert inputs.positions == {0: {"0": 2, "1": 0}}
+
+
+def test_a_loss_of_several_impressions_at_once_is_logged(scheduler, tmp_path):
+    job = Joining(scheduler, tmp_path, lateness_us=0)
+    with job.process:
+        job.acted.add(100, action=["click"])
+        for seconds in ([100], [1, 2, 3], [4, 5]):
+            job.shown.add(*seconds)
+            job.run_for(0.3)
+    [warning] = [event for event in scheduler.events if "impressions arrived more than" in event]
+    assert "3 impressions" in warning

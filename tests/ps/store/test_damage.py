@@ -1,7 +1,11 @@
 """Files with valid checksums but wrong contents are rejected, as are files that vanish while they are read."""
 
+from __future__ import annotations
+
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import nullcontext
 from dataclasses import replace
+from unittest.mock import Mock
 
 import msgpack
 import numpy as np
@@ -25,13 +29,15 @@ from trilith.base.errors import (
 )
 from trilith.ps.block.block import Cursor
 from trilith.ps.store import base_format, base_reader, block_file
-from trilith.ps.store.base_reader import BaseReader
+from trilith.ps.store.base_reader import BaseReader, FileRanges
 from trilith.ps.store.base_writer import BaseWriter
 from trilith.ps.store.block_file import read_block, read_in_pieces, write_block
 from trilith.ps.store.catalog import CheckpointCatalog
-from trilith.ps.store.checkpoint_reader import ChainReader
+from trilith.ps.store.checkpoint_reader import ChainReader, CheckpointReader
+from trilith.ps.store.compaction import compact
 from trilith.ps.store.definition import Definition, read_definition, write_definition
 from trilith.ps.store.envelope import FileKind, open_record, seal_record
+from trilith.ps.store.inventory import names_of
 from trilith.ps.store.lease_record import LeaseRecord, encode_lease
 from trilith.ps.store.manifest import encode_manifest
 from trilith.ps.store.names import (
@@ -47,7 +53,14 @@ from trilith.ps.store.names import (
 from trilith.ps.store.opening import open_location
 from trilith.ps.store.resume import Restorer, ResumeSpec
 from trilith.ps.store.retired import write_retired
-from trilith.ps.store.serving_record import ServingRecord, read_serving_record, write_serving_record
+from trilith.ps.store.serving_record import (
+    HeldModels,
+    ModelSource,
+    ServingRecord,
+    read_serving_record,
+    write_serving_record,
+)
+from trilith.ps.store.snapshots import create_snapshot, delete_snapshot, is_held
 from trilith.ps.store.verify import verify
 
 RNG = np.random.default_rng(0)
@@ -350,3 +363,157 @@ def test_a_store_without_snapshots_is_checked_against_the_job(store):
     store.write(manifest_name(made.at), [encode_manifest(made)])
     with pytest.raises(IncompatibleModelError, match="the seed is 5 in the job, 7 in the store"):
         Restorer(store, CheckpointCatalog(store), pytest.fail, 1).check(specs(1), ResumeSpec())
+
+
+@pytest.mark.parametrize(
+    ("file_bytes", "length", "is_valid"),
+    [(100, 4, True), (100, 3, True), (100, 5, False), (96, 0, True)],
+)
+def test_a_footer_must_fit_between_the_prelude_and_the_trailer(file_bytes, length, is_valid):
+    trailer = base_format._TRAILER.pack(SUM, length, b"TLBS.end")
+    with nullcontext() if is_valid else pytest.raises(CorruptFileError, match="declares a footer"):
+        assert base_format.footer_bytes("file", trailer, file_bytes) == length
+    for damaged in (trailer[1:], b"\0" + trailer, trailer[:-1] + b"a", trailer[:-1] + b"z"):
+        with pytest.raises(CorruptFileError, match="no base snapshot trailer"):
+            base_format.footer_bytes("file", damaged, file_bytes)
+
+
+@pytest.mark.parametrize("checksum", [bytes(16), b"\xff" * 16])
+def test_a_lower_and_a_higher_checksum_are_both_wrong(store, checksum):
+    with pytest.raises(CorruptFileError, match="does not match its checksum"):
+        base_format.decode_footer(
+            "file", b"\x90", base_format._TRAILER.pack(checksum, 1, b"TLBS.end"), 1
+        )
+    with pytest.raises(CorruptFileError, match=r"not a base snapshot: it begins with b'TLBS'$"):
+        base_format.check_prelude("file", base_format.prelude()[:-16] + checksum)
+    with pytest.raises(CorruptFileError, match="have checksum"):
+        open_record(FileKind.LEASE, seal_record(FileKind.LEASE, [7])[:-16] + checksum, "file")
+    write_base(store, block := make_block(1, ROWS, base=True))
+    reader = BaseReader(store, block.shard, block.cursor)
+    section = replace(reader.tables["users"].sections[0], checksum=checksum)
+    with pytest.raises(CorruptFileError, match="buckets 0 to 1023 of table 'users' does not match"):
+        reader.read_section("users", section, np.empty(section.size_bytes, np.uint8))
+
+
+def test_a_truncated_file_is_reported_with_the_place_where_it_ends(store):
+    store.write("file", [bytes(10)])
+    ranges = FileRanges(store, "file")
+    for read in (lambda: ranges.read(7, 4), lambda: ranges.read_into(7, np.empty(4, np.uint8))):
+        with pytest.raises(CorruptFileError, match="truncated after 10 bytes"):
+            read()
+    for size, fault in ((95, "too short"), (96, "is not a base snapshot")):
+        store.write(base_name(0, Cursor(1, 1)), [bytes(size)])
+        with pytest.raises(CorruptFileError, match=fault):
+            BaseReader(store, 0, Cursor(1, 1))
+    record = seal_record(FileKind.LEASE, [7])
+    for data, fault in (
+        (record[:27], "too short"),
+        (record[:28], "has 28 of 30 bytes"),
+        (b"A" + record[1:], "not a Trilith file"),
+        (b"Z" + record[1:], "not a Trilith file"),
+    ):
+        with pytest.raises(CorruptFileError, match=fault):
+            open_record(FileKind.LEASE, data, "file")
+
+
+def test_a_base_snapshot_whose_first_write_fails_reports_that_error_and_leaves_no_file(
+    store, monkeypatch
+):
+    monkeypatch.setattr(BaseWriter, "_write", Mock(side_effect=StoreUnavailableError("full")))
+    with pytest.raises(StoreUnavailableError, match="full"), BaseWriter(store, 2, Cursor(1, 1)):
+        pytest.fail("the error was lost")
+    assert store.list() == store.list_unfinished() == []
+
+
+@pytest.mark.parametrize("shape", [(2, 2), (4, 2), (3, 1), (3, 3)])
+def test_a_table_must_keep_its_shape_within_a_checkpoint(store, shape):
+    write_base(store, make_block(1, ROWS, base=True, shard=0))
+    write_block(store, make_block(2, {"users": table_delta(RNG, shape, [1])}, shard=0))
+    made = replace(make_manifest(2, [chain(0, 1, [2])]), model="m")
+    with pytest.raises(ShapeError, match="different row shapes"):
+        CheckpointReader(store, made).rows(0, 1_024)
+    with pytest.raises(
+        ShapeError, match=f"from 3 weights and 2 state values to {shape[0]} and {shape[1]} "
+    ):
+        compact(store, made.shards[0], memory_bytes=1 << 20)
+
+
+@pytest.mark.parametrize(
+    ("base", "blocks", "after"),
+    [(None, [2], "nothing"), (None, [1, 3], "epoch 1"), (3, [5], "epoch 3")],
+)
+def test_verification_and_reading_agree_on_a_block_that_does_not_follow(store, base, blocks, after):
+    fill(store)
+    made = make_manifest(6, [chain(0, base, blocks)])
+    store.write(manifest_name(made.at), [encode_manifest(made)])
+    [state] = verify(store, only=made.at).checkpoints
+    assert [fault.fault for fault in state.faults] == [
+        f"follows epoch {blocks[-1] - 1} of generation 1, but the checkpoint lists it after {after}"
+    ]
+    with pytest.raises(CorruptFileError, match=f"listed after {after}"):
+        ChainReader(store, made.shards[0]).header()
+
+
+def test_one_checkpoint_with_missing_files_is_verified_as_far_as_they_exist(store):
+    fill(store)
+    missing = [base_name(0, Cursor(3, 1)), block_name(1, Cursor(4, 1))]
+    store.delete(missing)
+    found = verify(store, only=Cursor(5, 1))
+    assert ([str(problem) for problem in found.problems], found.files) == (
+        [f"{name}: is missing" for name in missing],
+        4,
+    )
+    assert (found.newest_intact, found.orphans, found.strangers) == (None, (), ())
+
+
+def test_a_snapshot_is_deleted_only_outside_a_dry_run_and_last_good_marks_a_hold(store):
+    fill(store)
+    create_snapshot(CheckpointCatalog(store), "unrelated", Cursor(3, 1), now_us=0)
+    assert not is_held(store)
+    create_snapshot(CheckpointCatalog(store), "last-good", Cursor(3, 1), now_us=0)
+    delete_snapshot(store, "last-good", dry_run=True)
+    assert is_held(store)
+    delete_snapshot(store, "last-good")
+    with pytest.raises(NoCheckpointError, match=r"it has 'good', 'unrelated'$"):
+        delete_snapshot(store, "last-good", dry_run=True)
+    for epoch in (1, 3):
+        with pytest.raises(SpecError, match="already exists, for checkpoint 2"):
+            create_snapshot(CheckpointCatalog(store), "good", Cursor(epoch, 1), now_us=0)
+
+
+def test_a_named_checkpoint_avoids_missing_files_if_it_can(store):
+    fill(store)
+    catalog, base = CheckpointCatalog(store), base_name(0, Cursor(3, 1))
+    store.delete([base])
+    assert base not in names_of(catalog.named("4"))
+    store.delete([block_name(0, Cursor(2, 1))])
+    assert base in names_of(catalog.named("4"))
+    assert [info.missing_files for info in catalog.checkpoints()] == [0, 1, 1, 1, 1]
+
+
+def test_files_that_only_resemble_those_of_a_store_are_not_counted(store):
+    fill(store)
+    before, at = CheckpointCatalog(store).survey(), Cursor(9, 1)
+    strays = [
+        block_name(0, at).replace(".block", ".base"),
+        base_name(0, at).replace(".base", ".block"),
+        "blocks/shard-0000/notes",
+        "blocks/e000000000009-g000001.block",
+        "commits/notes",
+        "commits/a",
+        "commits/e000000000009-g000001.block",
+        "claims/notes",
+    ]
+    for name in strays:
+        store.write(name, [b""])
+    assert CheckpointCatalog(store).survey() == before
+    assert (verify(store).problems, verify(store).strangers) == ((), tuple(sorted(strays)))
+
+
+def test_a_hold_reads_back_exactly(store):
+    held = HeldModels(5, True, ("a", "b"), Cursor(2, 1), {"other": Cursor(4, 3)})
+    write_serving_record(
+        store, record := ServingRecord(0, "", {}, (ModelSource("other", "text"),), held)
+    )
+    assert read_serving_record(store) == record
+    assert (ServingRecord().version, record.sources[0].added) == (0, 0)

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import dataclasses
+from dataclasses import replace
 from typing import Any
 
 import pytest
 
+from tests.ps.store.manifests import DESCRIPTION, make_manifest
 from trilith.base.errors import SpecError
 from trilith.ps.admission import AdmitAfter, AdmitWithProbability
 from trilith.ps.dense import DenseSpec
@@ -14,7 +16,9 @@ from trilith.ps.initializers import Initializer
 from trilith.ps.optimizers import AdaGrad, FtrlProximal, Sgd
 from trilith.ps.shard import ShardSpec
 from trilith.ps.store.compatibility import differences
-from trilith.ps.store.description import describe
+from trilith.ps.store.description import describe, ttl_in
+from trilith.ps.store.manifest import decode_manifest, encode_manifest
+from trilith.ps.store.names import manifest_name
 from trilith.ps.table.spec import SlotPolicy, TableSpec
 
 USERS = TableSpec(
@@ -126,3 +130,27 @@ def test_what_is_reset_may_differ() -> None:
     ]
     assert differences_to(job, "users", "items", "w") == []
     assert differences_to(users(slots=(SlotPolicy(1),)), "users.2") == []
+
+
+@pytest.mark.parametrize(
+    ("settings", "words"),
+    [
+        ({"admission": AdmitAfter(1), "ttl_s": 5}, "kept 5 s, all admitted"),
+        ({"admission": AdmitAfter(2)}, "kept for ever, admitted after 2 occurrences"),
+        ({"admission": AdmitWithProbability(1.0)}, "kept for ever, all admitted"),
+        (
+            {"admission": AdmitWithProbability(0.5), "learning_rate": 0.1},
+            "kept for ever, admitted with probability 0.5, learning rate 0.1",
+        ),
+    ],
+)
+def test_the_settings_of_a_slot_are_stored_as_text(settings, words):
+    table = TableSpec("t", 1, Sgd(), slots=(SlotPolicy(0, **settings),))
+    assert describe([ShardSpec("m", (table,))]).tables["t"].slots == {0: words}
+    assert ttl_in(words) == settings.get("ttl_s")
+
+
+def test_a_manifest_records_which_variables_are_sliced():
+    dense = DESCRIPTION.dense | {"large": replace(DESCRIPTION.dense["mlp.w"], sliced=True)}
+    made = replace(make_manifest(1), description=replace(DESCRIPTION, dense=dense))
+    assert decode_manifest(encode_manifest(made), manifest_name(made.at)) == made

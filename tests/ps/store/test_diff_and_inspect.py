@@ -5,6 +5,7 @@ from __future__ import annotations
 import subprocess
 import sys
 from dataclasses import replace
+from types import SimpleNamespace
 from typing import TYPE_CHECKING
 
 import numpy as np
@@ -15,14 +16,16 @@ from hypothesis import strategies as st
 from tests.ps.admission_filters import add
 from tests.ps.store.blocks_by_hand import make_block, table_delta
 from tests.ps.store.folder import folder
+from tests.ps.store.manifests import DESCRIPTION, make_manifest
 from tests.ps.store.models import Job, dense_of, rebased, rows_of, specs
 from trilith.base.errors import UnknownTableError
 from trilith.ps.admission import AdmissionFilter, AdmitAfter
-from trilith.ps.block.block import Cursor
+from trilith.ps.block.block import Cursor, DenseDelta, TableDelta
 from trilith.ps.messages import Push
+from trilith.ps.state.counters import WindowedCounters
 from trilith.ps.store.block_file import write_block
 from trilith.ps.store.compaction import compact
-from trilith.ps.store.description import describe
+from trilith.ps.store.description import TableDescription, describe
 from trilith.ps.store.diff import DenseDiff, TableDiff, diff_checkpoints
 from trilith.ps.store.inspection import (
     count_expired,
@@ -268,3 +271,146 @@ def test_occurrences_equal_the_kernels_counts(after: int) -> None:
 def test_inspection_loads_no_kernels() -> None:
     code = "import sys, trilith.ps.store.inspection, trilith.ps.store.diff; sys.exit('numba' in sys.modules)"
     assert subprocess.run([sys.executable, "-c", code], check=False).returncode == 0
+
+
+class Holding:
+    """Writes checkpoints of one block. Each row is a feature ID with its weights, state and time."""
+
+    def __init__(self):
+        self.location, self.epoch = folder()[1], 0
+
+    def __call__(self, tables, dense=None, **fields):
+        self.epoch += 1
+        deltas = {}
+        for name, rows in tables.items():
+            weights, state, seen_s = zip(*rows.values(), strict=True)
+            arrays = (
+                np.array([*rows], "u8"),
+                np.array(seen_s, "u4"),
+                np.array(weights, "f4"),
+                np.array(state, "f4"),
+            )
+            deltas[name] = TableDelta(*arrays, np.empty(0, "u8"))
+        block = make_block(self.epoch, deltas, shard=0, after=Cursor(0, 0))
+        write_block(self.location, replace(block, dense=dense or {}, filters={}, **fields))
+        return replace(make_manifest(self.epoch, [ShardChain(0, None, (block.cursor,))]), model="m")
+
+
+@pytest.fixture
+def holding():
+    return Holding()
+
+
+@pytest.mark.parametrize(
+    ("rows", "expected"),
+    [
+        ({1: ([1, 2], [3], 4)}, (1, 0, 0, 0, 0.0, None)),
+        ({1: ([1, 2], [3], 3)}, (1, 0, 0, 1, 0.0, None)),
+        ({1: ([1, 2], [3], 5)}, (1, 0, 0, 1, 0.0, None)),
+        ({1: ([1, 2], [2], 4)}, (1, 0, 0, 1, 0.0, None)),
+        ({1: ([1.5, 1.75], [3], 4)}, (1, 0, 0, 1, 0.5, 1)),
+        ({1: ([1], [3], 4)}, (1, 0, 0, 1, None, None)),
+        ({1: ([1, 2], [], 4)}, (1, 0, 0, 1, None, None)),
+        ({1: ([1, 2], [3, 3], 4)}, (1, 0, 0, 1, None, None)),
+        ({2: ([9], [], 4), 3: ([9], [], 4)}, (2, 2, 1, 0, 0.0, None)),
+        (None, (0, 0, 1, 0, 0.0, None)),
+    ],
+)
+def test_any_change_of_a_row_counts_but_only_weights_have_a_distance(holding, rows, expected):
+    before, after = (
+        holding({"t": {1: ([1, 2], [3], 4)}}),
+        holding({} if rows is None else {"t": rows}),
+    )
+    assert diff_checkpoints(holding.location, before, after).tables == (
+        TableDiff("t", 1, *expected),
+    )
+
+
+def test_the_rows_of_a_state_table_have_no_distance(holding):
+    before, after = (holding({"@counts": {1: ([count], [], 0)}}) for count in (1, 2))
+    after = replace(
+        after, description=replace(DESCRIPTION, tables={"@counts": DESCRIPTION.tables["bias"]})
+    )
+    assert diff_checkpoints(holding.location, before, after).tables == (
+        TableDiff("@counts", 1, 1, 0, 0, 1, None),
+    )
+
+
+@pytest.mark.parametrize(
+    ("weights", "state", "how", "largest"),
+    [
+        ([1, 2], [3], "same", 0),
+        ([1, 2], [2], "changed", 0),
+        ([1, 2], [4], "changed", 0),
+        ([1.25, 2], [3], "changed", 0.25),
+        ([0.5, 2], [3], "changed", 0.5),
+        ([1], [3], "changed", None),
+        ([1, 2, 3], [3], "changed", None),
+    ],
+)
+def test_a_dense_variable_has_changed_if_its_weights_or_its_state_have(
+    holding, weights, state, how, largest
+):
+    before, after = (
+        holding({}, {"d": DenseDelta(np.array(own, "f4"), np.array(kept, "f4"))})
+        for own, kept in (([1, 2], [3]), (weights, state))
+    )
+    assert diff_checkpoints(holding.location, before, after).dense == (
+        DenseDiff("d", how, largest),
+    )
+
+
+def test_a_row_is_present_until_the_last_second_of_its_ttl(holding):
+    fids = [(2 << 48) + number for number in range(3)]
+    rows = {fid: ([1] * 8, [2] * 8, seen_s) for fid, seen_s in zip(fids, (39, 40, 41), strict=True)}
+    manifest, location = (
+        holding({"default": rows | {1 << 48: rows[fids[0]]}}, event_ts_us=100_999_999),
+        holding.location,
+    )
+    found = [inspect_fid(location, manifest, fid)[0] for fid in fids]
+    assert [(row.present, row.expires_s, row.state) for row in found] == [
+        (False, None, []),
+        (True, 100, [2] * 8),
+        (True, 101, [2] * 8),
+    ]
+    [slot] = inspect_slot(location, manifest, 2)
+    assert (slot.rows, slot.oldest_seen_s, slot.newest_seen_s, slot.examples) == (
+        2,
+        40,
+        41,
+        found[:0:-1],
+    )
+    assert count_expired(location, manifest) == {"bias": 0, "default": 1}
+
+
+def test_a_slot_is_summarized_with_ten_rows_by_default(holding):
+    manifest = holding(
+        {"default": {FIRST + number: ([1] * 8, [2] * 8, number) for number in range(12)}}
+    )
+    for memory_bytes in (100, 1 << 20):
+        [slot] = inspect_slot(holding.location, manifest, 1, memory_bytes=memory_bytes)
+        assert (slot.rows, [row.last_seen_s for row in slot.examples]) == (
+            12,
+            list(range(11, 1, -1)),
+        )
+
+
+def test_an_inspected_row_has_its_own_statistics(holding, monkeypatch):
+    rule, fids = WindowedCounters(1, (60,), ()), [FIRST + number for number in range(3)]
+    counters = {fid: ([number] * rule.width, [], 0) for number, fid in enumerate(fids[:2])}
+    made = holding({"default": dict.fromkeys(fids, ([1] * 8, [2] * 8, 0)), "@counts": counters})
+    table = TableDescription(rule.width, 0, rule.stored_as, "zeros", {})
+    made = replace(
+        made, description=replace(DESCRIPTION, tables={**DESCRIPTION.tables, "@counts": table})
+    )
+
+    def decode(_rule, rows, _features, now_s):
+        return SimpleNamespace(in_words=lambda at, _: (len(rows), rows[at, 0], now_s))
+
+    monkeypatch.setattr("trilith.ps.store.inspection.decode_counters", decode)
+    [slot] = inspect_slot(holding.location, made, 1)
+    assert [row.counted for row in slot.examples[:2]] == [
+        (1, 0, 1_600_000_000),
+        (1, 1, 1_600_000_000),
+    ]
+    assert not slot.examples[2].counted

@@ -1,9 +1,12 @@
 """Each limit of the store holds exactly: its last allowed value is accepted, and the next is not."""
 
+from __future__ import annotations
+
 from dataclasses import replace
 
 import numpy as np
 import pytest
+from pydantic import TypeAdapter, ValidationError
 
 from tests.ps.store.blocks_by_hand import table_delta
 from tests.ps.store.leases import LEASE_S, elsewhere, take
@@ -16,11 +19,19 @@ from trilith.ps.store.age import CheckpointAges, ages_by_stamps
 from trilith.ps.store.base_format import BaseFileSection, BaseTable, section_ends
 from trilith.ps.store.checkpoint_reader import CheckpointReader, bucket_windows
 from trilith.ps.store.compaction import runs_to_merge
-from trilith.ps.store.inventory import Inventory
+from trilith.ps.store.inventory import Inventory, ReachableFiles
 from trilith.ps.store.lease import current_holder
-from trilith.ps.store.lease_record import LeaseHolder, LeaseRecord, lease_in_force, read_leases
+from trilith.ps.store.lease_record import (
+    LeaseHolder,
+    LeaseRecord,
+    encode_lease,
+    lease_in_force,
+    read_leases,
+)
 from trilith.ps.store.manifest import ShardChain, decode_manifest, encode_manifest
 from trilith.ps.store.names import (
+    base_name,
+    block_name,
     held_snapshot,
     is_snapshot_name,
     lease_name,
@@ -29,9 +40,10 @@ from trilith.ps.store.names import (
 )
 from trilith.ps.store.opening import open_location
 from trilith.ps.store.resume import ThrottledProgress
-from trilith.ps.store.retention import plan
+from trilith.ps.store.retention import PrunePlan, plan
 from trilith.ps.store.rows import BucketRange, bucket_ranges, buckets_of, in_buckets
-from trilith.ps.store.settings import CompactSection, KeepSection, StoreSection
+from trilith.ps.store.serving_record import ModelSource
+from trilith.ps.store.settings import CompactSection, InitFromSection, KeepSection, StoreSection
 
 SECOND_US = 1_000_000
 
@@ -324,3 +336,100 @@ def test_the_store_has_its_documented_defaults():
     assert store.compact_after == CompactSection(1.0, 300, 512 * 2**20)
     assert [store.interval_s(sync_s) for sync_s in (0.25, 5.0)] == [1.0, 5.0]
     assert replace(store, checkpoint_every_s=0.1).interval_s(5.0) == 0.1
+
+
+@pytest.mark.parametrize(
+    ("section", "key", "allowed", "rejected"),
+    [
+        (KeepSection, "checkpoints", [1, 1 << 62], [-1, (1 << 62) + 1]),
+        (KeepSection, "copies", [6, 1_000_000], [5.5, 1_000_000.5]),
+        (CompactSection, "share", [0.01, 1_000], [0, 1_000.5]),
+        (CompactSection, "blocks", [1, 100_000], [0, 100_001]),
+    ],
+)
+def test_each_setting_has_its_documented_range(section, key, allowed, rejected):
+    read = TypeAdapter(section).validate_python
+    assert [getattr(read({key: value}), key) for value in allowed] == allowed
+    for value in rejected:
+        with pytest.raises(ValidationError):
+            read({key: value})
+
+
+def test_urls_and_job_files_may_hold_secrets_and_are_never_shown():
+    for holder in (
+        StoreSection("s3://secret"),
+        InitFromSection("s3://secret"),
+        ModelSource("name", "secret", store="s3://secret"),
+    ):
+        assert "secret" not in repr(holder)
+
+
+def test_only_unreferenced_files_that_the_running_job_cannot_commit_are_deleted():
+    newest = make_manifest(5, [chain(0, 4, [5], generation=2)], generation=2)
+    needed, doomed = (
+        [Cursor(5, 2), Cursor(6, 2), Cursor(7, 3)],
+        [Cursor(3, 2), Cursor(5, 3), Cursor(6, 1)],
+    )
+    files = {(0, at): 10 for at in (*needed, *doomed)}
+    inventory = Inventory(files, files | {(0, Cursor(4, 2)): 10}, {newest.at: newest})
+    found = plan(
+        inventory, KeepSection(), now_us=0, unfinished=["blocks/a.tmp-1-1", "claims/b.tmp-1-1"]
+    )
+    assert found == PrunePlan(
+        (),
+        tuple(name(0, at) for name in (block_name, base_name) for at in doomed),
+        ("blocks/a.tmp-1-1",),
+        60,
+        0,
+        0,
+    )
+    assert plan(Inventory(), KeepSection(), now_us=0) == PrunePlan((), (), (), 0, 0, 0)
+
+
+def test_missing_files_take_no_space_and_shared_files_count_once():
+    inventory = Inventory({(0, Cursor(2, 1)): 3, (0, Cursor(4, 1)): 50}, {(0, Cursor(1, 1)): 100})
+    files = ReachableFiles(inventory)
+    for base, blocks, added in ((1, [2, 3], 103), (1, [2], 0), (1, [2, 3, 4], 50), (3, [4], 0)):
+        made, before = make_manifest(9, [chain(0, base, blocks)]), files.bytes
+        assert files.added(made) == added
+        files.add(made.shards)
+        assert files.bytes == before + added
+
+
+@pytest.mark.parametrize(("newer_s", "is_kept"), [(20, False), (21, True)])
+def test_thinning_omits_a_checkpoint_within_a_quarter_of_its_age_of_a_cheaper_one(newer_s, is_kept):
+    order = [
+        make_manifest(
+            epoch, [chain(0, 1, range(2, epoch + 1))], created_us=(1_000 + second) * SECOND_US
+        )
+        for epoch, second in ((3, 100), (2, newer_s), (1, 0))
+    ]
+    assert [kept.at.epoch for kept in size_limit._cheapest(order)] == (
+        [3, 2, 1] if is_kept else [3, 1]
+    )
+
+
+def test_a_holder_is_on_this_machine_only_if_its_boot_is_known_and_the_same():
+    own = LeaseHolder.of_this_process("job")
+    assert (own.is_replaced, LeaseHolder.of_this_process("job", is_replaced=True).is_replaced) == (
+        False,
+        True,
+    )
+    for changes in (
+        {"boot": ""},
+        {"boot": "!"},
+        {"boot": "~"},
+        {"namespace": ""},
+        {"namespace": "!"},
+        {"namespace": "~"},
+    ):
+        holder = replace(own, **changes)
+        assert (holder.is_on_this_kernel(), holder.is_running()) == ("namespace" in changes, None)
+
+
+def test_checking_for_a_holder_leaves_the_lock_free(tmp_path, clock):
+    store = open_location(str(tmp_path))
+    store.write(lease_name(1), [encode_lease(LeaseRecord(1, elsewhere(), 0, 0, 1))])
+    assert current_holder(store, clock.now_us()) is None
+    with take(store, clock):
+        assert [record.locked for record in read_leases(store)] == [False, True]

@@ -1,19 +1,30 @@
 """A warm start copies what fits the new job, resets the rest, and says which is which."""
 
+from __future__ import annotations
+
 from dataclasses import replace
 
 import numpy as np
 import pytest
 
 from tests.ps.store.blocks_by_hand import make_block, table_delta
-from tests.ps.store.manifests import DESCRIPTION, make_manifest
-from tests.ps.store.models import DENSE, TABLES, specs
-from trilith.ps.block.block import DenseDelta
-from trilith.ps.optimizers import AdaGrad, Sgd
-from trilith.ps.store.compatibility import differences
-from trilith.ps.store.description import describe
-from trilith.ps.store.migration import padded
+from tests.ps.store.folder import folder
+from tests.ps.store.manifests import DESCRIPTION, chain, make_manifest
+from tests.ps.store.models import DENSE, TABLES, Job, dense_of, rebased, rows_of, specs
+from trilith.ps import dense_slices
+from trilith.ps.block.block import Cursor, DenseDelta
+from trilith.ps.block.merge import entry_bytes
+from trilith.ps.optimizers import AdaGrad, QuantileSketch, Sgd
+from trilith.ps.state.legacy import QUANTILES
+from trilith.ps.store.block_file import write_block
+from trilith.ps.store.compaction import compact
+from trilith.ps.store.compatibility import differences, regressions_dropped
+from trilith.ps.store.description import DenseDescription, describe
+from trilith.ps.store.migration import migrated_dense, padded
+from trilith.ps.store.names import block_name
 from trilith.ps.store.reset_filter import ResetFilter, filter_for, resettable
+from trilith.ps.store.reshard import reshard_bases
+from trilith.ps.store.restore import restore_shards
 from trilith.ps.store.transfer import TransferFilter, transfer_differences
 
 DEFAULT, LAYER = DESCRIPTION.tables["default"], DESCRIPTION.dense["mlp.w"]
@@ -206,3 +217,94 @@ def test_the_rows_of_earlier_releases_are_padded_with_zeros_at_the_end():
 def test_a_layers_state_may_change_size_only_with_its_inputs(layer, faults):
     found = differences(STORED, changed(dense={"mlp.w": layer}))
     assert found == [f"dense variable mlp.w: {fault}" for fault in faults]
+
+
+def test_only_the_quantiles_of_earlier_releases_get_sketches():
+    old = DenseDescription((2, 3), 6, "running_mean")
+    assert migrated_dense(QUANTILES, old) == DenseDescription(
+        (2, 3), QuantileSketch().state_width(6), QuantileSketch.name
+    )
+    for name, optimizer in (
+        ("", "running_mean"),
+        ("~", "running_mean"),
+        (QUANTILES, "adam"),
+        (QUANTILES, "sgd"),
+    ):
+        variable = replace(old, optimizer=optimizer)
+        assert migrated_dense(name, variable) is variable
+
+
+def test_a_stacked_regression_is_dropped_only_if_its_inputs_change():
+    regression = replace(LAYER, optimizer="stacked_regression")
+    stored = changed(dense={"stack": regression, "floor": replace(LAYER, optimizer="floor")})
+    assert differences(stored, STORED) == []
+    assert regressions_dropped(stored, {"stack": LAYER.parts}) == {"floor"}
+    assert regressions_dropped(stored, {"stack": (), "floor": LAYER.parts}) == {"stack"}
+
+
+def test_every_missing_part_is_named_although_others_are_reset():
+    tables = dict.fromkeys("abc", DEFAULT)
+    stored = replace(STORED, tables=tables, dense=dict.fromkeys("xyz", LAYER))
+    assert differences(stored, replace(STORED, tables={}, dense={}), ["a", "x"]) == [
+        f"{part} is in the store, not in the job"
+        for part in ("table b", "table c", "dense variable y", "dense variable z")
+    ]
+
+
+@pytest.mark.parametrize(("stored_least", "job_least"), [(6, 7), (7, 6), (6, 6), (7, 7)])
+def test_dense_variables_are_sliced_or_joined_as_the_job_requires(
+    monkeypatch, stored_least, job_least
+):
+    """Each variable has six weights."""
+    _, location = folder()
+    job = Job(location, 2)
+    job.learn(2)
+    job.seal()
+    expected, made = dense_of(job.shards), replace(job.commit(), description=describe(specs(2)))
+    for number, least in enumerate((stored_least, job_least, 7), 10):
+        monkeypatch.setattr(dense_slices, "MIN_SLICED_SIZE", least)
+        convert = filter_for(made, specs(2))
+        assert convert.reslices == (made.description.dense["layer.0"].sliced != (least == 6))
+        restored = restore_shards(location, made, specs(2))
+        chains, _ = reshard_bases(
+            location, made, 2, Cursor(number, number), memory_bytes=1 << 20, reset_filter=convert
+        )
+        made = replace(rebased(made, chains), description=describe(specs(2)))
+        assert dense_of(restored) == dense_of(restore_shards(location, made, specs(2)))
+        assert len(dense_of(restored)) == (12 if least == 6 else 6)
+    assert (dense_of(restored), rows_of(restored)) == (expected, rows_of(job.shards))
+
+
+def test_a_restore_loads_only_the_selected_rows_and_reports_rising_progress():
+    _, location = folder()
+    job, progress = Job(location, 1), []
+    for _ in range(2):
+        job.learn(2)
+        job.seal()
+    made, [blocks] = job.commit(), job.chains
+    shards = restore_shards(
+        location,
+        made,
+        specs(1),
+        on_progress=lambda *done: progress.append(done),
+        row_filter=lambda: lambda table, rows: rows if table == "linear" else None,
+    )
+    assert rows_of(shards) == rows_of(job.shards) | {"factors": {}}
+    sizes = [location.size(block_name(0, at)) for at in blocks.blocks]
+    assert progress == [(sizes[0], sum(sizes)), (sum(sizes), sum(sizes))]
+
+
+@pytest.mark.parametrize(("spare_bytes", "reads"), [(0, 1), (-1, 2), (None, None)])
+def test_compaction_reads_blocks_again_only_if_they_exceed_its_memory(spare_bytes, reads):
+    files, location = folder()
+    rng, name = np.random.default_rng(0), block_name(2, Cursor(1, 1))
+    size = write_block(
+        location, make_block(1, {table: table_delta(rng, (1, 0), [1, 2]) for table in "abc"})
+    )
+    # Without a size, the memory holds the rows of exactly two of the three tables.
+    compact(
+        location,
+        chain(2, None, [1]),
+        memory_bytes=4 * entry_bytes(1, 0) if spare_bytes is None else size + spare_bytes,
+    )
+    assert files.reads[name] == (reads or 3) * size

@@ -1,6 +1,9 @@
 """Compaction and pruning start exactly at their thresholds, and retry on schedule. Time is simulated."""
 
+from __future__ import annotations
+
 from dataclasses import replace
+from types import SimpleNamespace
 
 import pytest
 
@@ -10,7 +13,7 @@ from tests.ps.store.manifests import DESCRIPTION
 from tests.ps.store.models import commit
 from tests.simulation.environment import simulation
 from tests.simulation.store import MemoryStore
-from trilith.base.errors import StoreError
+from trilith.base.errors import StoreError, StoreUnavailableError
 from trilith.ps.block.block import Cursor
 from trilith.ps.block.codec import encoded_parts
 from trilith.ps.store import maintenance
@@ -164,3 +167,62 @@ def test_the_event_time_of_a_checkpoint_goes_back_only_on_request(saved):
     repeated = job.writer.commit(WrittenEpoch({}, 0, 3))
     assert (repeated.event_ts_us, repeated.worker) == (5, b"state")
     assert job.writer.commit(WrittenEpoch({}, 0, 4, event_ts_us=2)).event_ts_us == 2
+
+
+def test_a_store_that_cannot_be_listed_at_the_start_is_counted_later():
+    with simulation(0) as scheduler:
+        store = MemoryStore(scheduler)
+        store.write("store.identity", [bytes(7)])
+        store.is_down = True
+        upkeep = Maintenance(
+            store, SimpleNamespace(chains=()), MaintenancePolicy(), clock=scheduler
+        )
+        upkeep.start()
+        scheduler.sleep(0.5)
+        assert (upkeep.error.partition(":")[0], upkeep.stored.bytes, upkeep.compacting) == (
+            "counting failed",
+            0,
+            False,
+        )
+        store.is_down = False
+        scheduler.sleep(1.0)
+        assert (upkeep.error, upkeep.stored.bytes) == (None, 7)
+
+
+@pytest.mark.parametrize(
+    ("policy", "blocks", "kept_bytes", "is_merged"),
+    [
+        ({}, 4, 3 * BLOCK_BYTES + 99, True),
+        ({}, 3, 3 * BLOCK_BYTES + 99, False),
+        ({}, 4, 2 * BLOCK_BYTES + 99, False),
+        ({"compact_least_bytes": 1 << 20}, 4, 3 * BLOCK_BYTES + 99, False),
+    ],
+)
+def test_blocks_are_only_merged_if_that_halves_their_number_within_an_eighth_of_the_memory(
+    saved, policy, blocks, kept_bytes, is_merged
+):
+    job = saved(
+        **{"compact_least_bytes": 1, "compact_after": CompactSection(1_000, blocks, 8 * kept_bytes)}
+        | policy
+    )
+    job.save(1)
+    job.maintenance.compact_now()
+    assert job.save(blocks) == [*range(1, blocks), 2 if is_merged else 0]
+
+
+def test_maintenance_is_paused_after_at_most_five_minutes(saved):
+    job = saved()
+    with job.maintenance.paused(), pytest.raises(StoreUnavailableError, match="within 300 s"):
+        job.maintenance.compact_now()
+
+
+def test_a_checkpoint_is_kept_while_it_is_pinned_and_can_be_pinned_after_a_dry_run(saved):
+    job = saved(keep=KeepSection(1))
+    job.save(3)
+    first, second, _ = (info.at for info in CheckpointCatalog(job.store).checkpoints())
+    assert job.maintenance.prune_now(dry_run=True).checkpoints == (first, second)
+    with job.maintenance.pinned(first):
+        assert job.maintenance.prune_now(dry_run=False).checkpoints == (second,)
+    with job.maintenance.pinned(second):  # the caller finds out that it is gone
+        job.maintenance.prune_now(dry_run=False)
+    assert job.epochs() == [3]

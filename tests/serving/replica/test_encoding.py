@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 import numpy as np
 import pytest
 
+from tests.serving.blocks import fids
 from trilith.ps.optimizers import Sgd
 from trilith.ps.table import TableSpec
 from trilith.serving.replica.encoding import Encoding
@@ -69,3 +70,36 @@ def test_what_is_too_large_becomes_the_largest() -> None:
 
 def test_every_encoding_of_the_job_file_has_a_code() -> None:
     assert [Encoding(name).code for name in ENCODINGS] == [0, 1, 2, 3]
+
+
+def test_random_rounding_is_the_same_on_every_replica_and_in_every_release():
+    def draw(fid, seen_s, column):
+        """Compute the finalizer of SplitMix64, without its last step."""
+        golden, mask = 0x9E3779B97F4A7C15, 2**64 - 1
+        mixed = (fid ^ seen_s * golden) + (column + 1) * golden & mask
+        mixed = (mixed ^ mixed >> 30) * 0xBF58476D1CE4E5B9 & mask
+        return ((mixed ^ mixed >> 27) * 0x94D049BB133111EB & mask) / 2**64
+
+    ids, weights = range(0, 2**64, 2**58 + 12_345), np.full((64, 2), 0.5 * 2.0**-13, np.float32)
+    steps = Encoding.Q2_13.encode(weights, fids(*ids), np.full(64, 7, np.uint32)).view(np.int16)
+    assert steps.tolist() == [[draw(fid, 7, column) >= 0.5 for column in range(2)] for fid in ids]
+
+
+def test_encoded_weights_use_their_whole_range():
+    def encoded(encoding, *weights):
+        return encoding.encode(np.array([weights], np.float32), fids(1), np.zeros(1, np.uint32))
+
+    assert encoded(Encoding.Q2_13, -9, 9, np.nan, 1).view(np.int16).tolist() == [
+        [-32_767, 32_767, -32_768, 8_192]
+    ]
+    for weights, scale, steps in (
+        ((127, -63.4), 1, [127, -63]),
+        ((127.01, 0), 1 + 2**-7, [126, 0]),
+        ((0, 0), 0, [0, 0]),
+        ((np.inf, 5), np.inf, [0, 0]),
+    ):
+        words = encoded(Encoding.INT8, *weights)
+        assert ((words << 16).view(np.float32).item(), words.view(np.int8)[0, 2:].tolist()) == (
+            scale,
+            steps,
+        )

@@ -1,16 +1,26 @@
 """A replica that follows another job's store retries on schedule and reports each fault. Time is simulated."""
 
+from __future__ import annotations
+
 from itertools import pairwise
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 
 from tests.serving.blocks import MODEL, TABLE, DictStore, block, fids
 from tests.simulation.environment import simulation
-from trilith.base.errors import NoCheckpointError, NotLeadingError, StoreUnavailableError
+from trilith.base.errors import (
+    ForeignBlockError,
+    NoCheckpointError,
+    NotLeadingError,
+    StoreUnavailableError,
+)
 from trilith.ps.block.block import Cursor
+from trilith.ps.routing_table import RoutingTable
+from trilith.serving.replica import replication as replication_module
 from trilith.serving.replica.changeover import Changeover
-from trilith.serving.replica.follower import Follower
+from trilith.serving.replica.follower import Follower, replica_status
 from trilith.serving.replica.replica import Replica
 from trilith.serving.replica.store_replication import StoreReplication
 
@@ -171,3 +181,220 @@ def test_a_changeover_logs_its_fault_once_and_retries_until_it_is_cancelled(
     scheduler.sleep(10.0)
     assert (stored.delays_s(), change.fault) == (delays_s, "StoreUnavailableError: down")
     assert logged(scheduler, f"cannot switch to {what} yet") == 1
+
+
+def routing(version, shards=1):
+    return RoutingTable((1, version), (None,) * shards)
+
+
+class Leaders:
+    """The replication of a replica, from leaders whose feeds record their calls and serve epoch 7."""
+
+    def __init__(self, scheduler, replica, monkeypatch, *, has_checkpoints=True):
+        self.scheduler, self.feeds, self.stored = scheduler, [], Stored(scheduler)
+        monkeypatch.setattr(replication_module, "LeaderFeed", self.open)
+        monkeypatch.setattr(replication_module, "stores_of", lambda *_, **__: replica.stores)
+        self.replication = replication_module.LeaderReplication(
+            replica, Mock(), None, None, self.stored if has_checkpoints else None
+        )
+
+    def open(self, routing_table, _, *, paused, **__):
+        feed = Mock(routing_table=routing_table, began_paused=paused, **{"read.return_value": []})
+        feed.base.side_effect = lambda shard: [
+            block(7, {1: 7}, shard=shard, generation=1, base=True)
+        ]
+        feed.status.return_value.faults = {}
+        self.feeds.append(feed)
+        return feed
+
+    def turn_to(self, table, checkpoint=None, *, publishing=True):
+        self.replication.turn_to(table, publishing=publishing, checkpoint=checkpoint)
+        self.scheduler.sleep(0.1)
+
+
+def test_a_replica_follows_only_newer_routing_tables_and_none_after_it_has_stopped(
+    scheduler, replica, monkeypatch
+):
+    leaders = Leaders(scheduler, replica, monkeypatch)
+    leaders.turn_to(routing(9, shards=0))
+    assert (leaders.feeds, leaders.replication.follower, leaders.replication.fault) == (
+        [],
+        None,
+        None,
+    )
+    for version in (2, 2, 1, 3):
+        leaders.turn_to(routing(version))
+    [feed], follower = leaders.feeds, leaders.replication.follower
+    feed.status.return_value.faults = {0: "refused"}
+    assert (served(replica), feed.began_paused, leaders.replication.fault) == (7, False, "refused")
+    leaders.replication.stop()
+    leaders.turn_to(routing(4))
+    feed.turn_to.assert_called_once_with(routing(3))
+    assert (feed.close.call_count, follower.status().running, served(replica)) == (1, False, 7)
+
+
+@pytest.mark.parametrize("has_checkpoints", [True, False])
+def test_a_hold_serves_its_checkpoint_if_there_is_a_store_and_otherwise_only_pauses(
+    scheduler, replica, monkeypatch, has_checkpoints
+):
+    leaders, at = (
+        Leaders(scheduler, replica, monkeypatch, has_checkpoints=has_checkpoints),
+        Cursor(3, 1),
+    )
+    leaders.turn_to(routing(1), at)
+    assert (served(replica), replica.is_held, replica.held_at, leaders.feeds[0].pause.called) == (
+        7,
+        False,
+        None,
+        False,
+    )
+    for _ in range(2):
+        leaders.turn_to(routing(1), at, publishing=False)
+    expected = (3, at, 2, True) if has_checkpoints else (7, None, 0, False)
+    assert (
+        served(replica),
+        replica.held_at,
+        leaders.stored.loads,
+        leaders.replication.follower is None,
+    ) == expected
+    assert (replica.is_held, leaders.feeds[0].pause.called) == (True, True)
+    leaders.feeds[0].resume.reset_mock()
+    leaders.turn_to(routing(1))
+    feed = leaders.feeds[-1]
+    assert (replica.is_held, replica.held_at, feed.began_paused, feed.resume.called) == (
+        False,
+        None,
+        has_checkpoints,
+        True,
+    )
+
+
+def test_a_replica_that_starts_during_a_pause_gets_no_updates(scheduler, replica, monkeypatch):
+    leaders = Leaders(scheduler, replica, monkeypatch)
+    leaders.turn_to(routing(1), publishing=False)
+    assert (leaders.feeds[0].began_paused, leaders.feeds[0].resume.called) == (True, False)
+
+
+def test_a_changeover_continues_with_new_leaders_and_starts_again_with_a_new_shard_count(
+    scheduler, replica, monkeypatch
+):
+    leaders = Leaders(scheduler, replica, monkeypatch)
+    leaders.turn_to(routing(1))
+    replica.load = Mock(side_effect=StoreUnavailableError("down"))
+    for version, shards, feeds in ((2, 3, 2), (3, 3, 2), (4, 2, 3), (5, 4, 4)):
+        leaders.turn_to(routing(version, shards))
+        assert (len(leaders.feeds), leaders.replication.fault) == (
+            feeds,
+            "StoreUnavailableError: down",
+        )
+    leaders.feeds[1].turn_to.assert_called_once_with(routing(3, 3))
+    assert [feed.close.called for feed in leaders.feeds] == [False, True, True, False]
+    leaders.feeds[1].close.assert_called_once_with(timeout_s=0)
+    del replica.load
+    scheduler.sleep(0.5)
+    assert (replica.shards, leaders.replication.fault, leaders.feeds[0].close.called) == (
+        4,
+        None,
+        True,
+    )
+
+
+def test_a_switch_waits_for_an_update_of_the_old_shards_to_end(scheduler, replica, monkeypatch):
+    leaders = Leaders(scheduler, replica, monkeypatch)
+    leaders.turn_to(routing(1))
+    leaders.feeds[0].read.side_effect = lambda *_, **__: (
+        scheduler.sleep(15.0) or [block(8, {1: 8}, generation=1)]
+    )
+    scheduler.sleep(1.0)
+    monkeypatch.setattr("trilith.serving.replica.changeover.logger", Mock())
+    leaders.turn_to(routing(2, 2))
+    for seconds, fault, shards in ((9.5, False, 1), (1.0, True, 1), (6.0, False, 2)):
+        scheduler.sleep(seconds)
+        assert (
+            "still applying an update" in str(leaders.replication.fault),
+            replica.shards,
+            served(replica),
+        ) == (fault, shards, 7)
+
+
+def test_leaders_are_polled_every_second_and_twice_as_often_while_they_fail(
+    scheduler, replica, monkeypatch
+):
+    leaders = Leaders(scheduler, replica, monkeypatch)
+    leaders.turn_to(routing(1))
+    leaders.feeds[0].read.side_effect = lambda *_, **__: leaders.stored.shards() and []
+    scheduler.sleep(2.5)
+    leaders.stored.error = StoreUnavailableError("down")
+    scheduler.sleep(2.5)
+    assert leaders.stored.delays_s() == [1, 1, 0.05, 0.1, 0.2, 0.4, 0.5, 0.5]
+
+
+def test_a_follower_counts_the_updates_before_a_gap_and_warns_only_of_a_gap(scheduler, replica):
+    feed = Mock()
+    feed.base.side_effect = [
+        [block(epoch, base=True, generation=generation)]
+        for epoch, generation in ((1, 0), (5, 0), (9, 1))
+    ]
+    feed.read.side_effect = [
+        [block(2), block(3), block(5)],
+        [],
+        ForeignBlockError("restored"),
+        [],
+        [],
+    ]
+    follower = Follower(replica, feed)
+    assert [(follower.catch_up(), logged(scheduler, "reloading")) for _ in range(3)] == [
+        (4, 1),
+        (1, 1),
+        (0, 1),
+    ]
+    assert (follower.status().bases_read, follower.stop(), follower.catch_up()) == (3, True, 0)
+
+
+@pytest.mark.parametrize(
+    ("is_current", "error", "is_ready"),
+    [(True, None, True), (False, None, False), (True, StoreUnavailableError("down"), False)],
+)
+def test_a_loaded_replica_is_ready_at_once_only_if_it_has_caught_up(
+    scheduler, is_current, error, is_ready
+):
+    replica = Replica(MODEL, {TABLE: DictStore}, scheduler, awaits_catch_up=True)
+    feed = Mock(
+        **{
+            "base.return_value": [block(1, base=True)],
+            "read.return_value": [],
+            "read.side_effect": error,
+        }
+    )
+    follower = Follower(replica, feed, is_current=lambda: is_current)
+    follower.start()
+    scheduler.sleep(1.0)
+    status = replica_status("here", replica, follower, "another fault")
+    assert (status.ready, status.last_error) == (
+        is_ready,
+        "StoreUnavailableError: down" if error else "another fault",
+    )
+    with pytest.raises(RuntimeError, match="already been started"):
+        follower.start()
+
+
+def test_an_unexpected_error_of_a_store_is_reported_with_its_type(scheduler, replica, monkeypatch):
+    monkeypatch.setattr("trilith.serving.replica.store_replication.logger", logger := Mock())
+    stored = Stored(scheduler)
+    replication, stored.error = StoreReplication(replica, stored), KeyError("odd")
+    replication.start()
+    scheduler.sleep(0.1)
+    assert (replication.fault, logger.exception.call_count) == ("KeyError('odd')", 1)
+
+
+def test_a_replica_takes_the_shard_count_of_the_store(replica):
+    stored = Mock(**{"shards.return_value": 2, "read.return_value": []})
+    stored.base.side_effect = lambda shard, shards, beyond=None: (
+        None if beyond or shards != 2 else [block(1, shard=shard, base=True)]
+    )
+    StoreReplication(replica, stored).catch_up()
+    assert (replica.shards, replica.ready) == (2, True)
+    stored.shards.return_value = 3
+    with pytest.raises(NoCheckpointError, match="no complete checkpoint of shard 1"):
+        StoreReplication(replica, stored).catch_up()
+    assert replica.follows(2)
