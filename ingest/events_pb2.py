@@ -15,7 +15,7 @@ _sym_db = _symbol_database.Default()
 
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1btrilith/worker/events.proto\x12\x11trilith.events.v1\"\xfa\x01\n\rAppendRequest\x12\x0e\n\x06stream\x18\x01 \x01(\t\x12\x10\n\x08producer\x18\x02 \x01(\t\x12\x10\n\x08sequence\x18\x03 \x01(\x04\x12\x14\n\njson_lines\x18\x04 \x01(\x0cH\x00\x12\x11\n\x07msgpack\x18\x05 \x01(\x0cH\x00\x12\x0f\n\x05\x61rrow\x18\x06 \x01(\x0cH\x00\x12@\n\x0bon_unusable\x18\x07 \x01(\x0e\x32+.trilith.events.v1.AppendRequest.OnUnusable\".\n\nOnUnusable\x12\n\n\x06REJECT\x10\x00\x12\x08\n\x04SKIP\x10\x01\x12\n\n\x06\x41PPEND\x10\x02\x42\t\n\x07records\"X\n\x0e\x41ppendResponse\x12\x0f\n\x07records\x18\x01 \x01(\x04\x12\x13\n\x0bis_repeated\x18\x02 \x01(\x08\x12\x0f\n\x07skipped\x18\x03 \x01(\x04\x12\x0f\n\x07warning\x18\x04 \x01(\t\"!\n\x0f\x44\x65scribeRequest\x12\x0e\n\x06stream\x18\x01 \x01(\t\"I\n\x10\x44\x65scribeResponse\x12$\n\x04logs\x18\x01 \x03(\x0b\x32\x16.trilith.events.v1.Log\x12\x0f\n\x07\x63olumns\x18\x02 \x03(\t\"B\n\x03Log\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x10\n\x08identity\x18\x02 \x01(\t\x12\r\n\x05\x66irst\x18\x03 \x01(\x04\x12\x0c\n\x04next\x18\x04 \x01(\x04\"c\n\x0bReadRequest\x12\x0e\n\x06stream\x18\x01 \x01(\t\x12\x10\n\x08identity\x18\x02 \x01(\t\x12\x0e\n\x06offset\x18\x03 \x01(\x04\x12\x0f\n\x07\x63olumns\x18\x04 \x03(\t\x12\x11\n\tskip_lost\x18\x05 \x01(\x08\";\n\x0cReadResponse\x12\x0e\n\x06offset\x18\x01 \x01(\x04\x12\r\n\x05\x61rrow\x18\x02 \x01(\x0c\x12\x0c\n\x04lost\x18\x03 \x01(\x04\"\x9d\x01\n\x0bKeepRequest\x12\x0e\n\x06stream\x18\x01 \x01(\t\x12\x10\n\x08\x63onsumer\x18\x02 \x01(\t\x12<\n\x07offsets\x18\x03 \x03(\x0b\x32+.trilith.events.v1.KeepRequest.OffsetsEntry\x1a.\n\x0cOffsetsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\x04:\x02\x38\x01\"\x0e\n\x0cKeepResponse2\xc0\x02\n\x06\x45vents\x12M\n\x06\x41ppend\x12 .trilith.events.v1.AppendRequest\x1a!.trilith.events.v1.AppendResponse\x12S\n\x08\x44\x65scribe\x12\".trilith.events.v1.DescribeRequest\x1a#.trilith.events.v1.DescribeResponse\x12I\n\x04Read\x12\x1e.trilith.events.v1.ReadRequest\x1a\x1f.trilith.events.v1.ReadResponse0\x01\x12G\n\x04Keep\x12\x1e.trilith.events.v1.KeepRequest\x1a\x1f.trilith.events.v1.KeepResponseB/\n\x11trilith.events.v1Z\x1atrilith/events/v1;eventsv1b\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1btrilith/worker/events.proto\x12\x11trilith.events.v1\"\xfa\x01\n\rAppendRequest\x12\x0e\n\x06stream\x18\x01 \x01(\t\x12\x10\n\x08producer\x18\x02 \x01(\t\x12\x10\n\x08sequence\x18\x03 \x01(\x04\x12\x14\n\njson_lines\x18\x04 \x01(\x0cH\x00\x12\x11\n\x07msgpack\x18\x05 \x01(\x0cH\x00\x12\x0f\n\x05\x61rrow\x18\x06 \x01(\x0cH\x00\x12@\n\x0bon_unusable\x18\x07 \x01(\x0e\x32+.trilith.events.v1.AppendRequest.OnUnusable\".\n\nOnUnusable\x12\n\n\x06REJECT\x10\x00\x12\x08\n\x04SKIP\x10\x01\x12\n\n\x06\x41PPEND\x10\x02\x42\t\n\x07records\"X\n\x0e\x41ppendResponse\x12\x0f\n\x07records\x18\x01 \x01(\x04\x12\x13\n\x0bis_repeated\x18\x02 \x01(\x08\x12\x0f\n\x07skipped\x18\x03 \x01(\x04\x12\x0f\n\x07warning\x18\x04 \x01(\t\"7\n\x0f\x44\x65scribeRequest\x12\x0e\n\x06stream\x18\x01 \x01(\t\x12\x14\n\x0cskip_columns\x18\x02 \x01(\x08\"I\n\x10\x44\x65scribeResponse\x12$\n\x04logs\x18\x01 \x03(\x0b\x32\x16.trilith.events.v1.Log\x12\x0f\n\x07\x63olumns\x18\x02 \x03(\t\"B\n\x03Log\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x10\n\x08identity\x18\x02 \x01(\t\x12\r\n\x05\x66irst\x18\x03 \x01(\x04\x12\x0c\n\x04next\x18\x04 \x01(\x04\"c\n\x0bReadRequest\x12\x0e\n\x06stream\x18\x01 \x01(\t\x12\x10\n\x08identity\x18\x02 \x01(\t\x12\x0e\n\x06offset\x18\x03 \x01(\x04\x12\x0f\n\x07\x63olumns\x18\x04 \x03(\t\x12\x11\n\tskip_lost\x18\x05 \x01(\x08\";\n\x0cReadResponse\x12\x0e\n\x06offset\x18\x01 \x01(\x04\x12\r\n\x05\x61rrow\x18\x02 \x01(\x0c\x12\x0c\n\x04lost\x18\x03 \x01(\x04\"\x9d\x01\n\x0bKeepRequest\x12\x0e\n\x06stream\x18\x01 \x01(\t\x12\x10\n\x08\x63onsumer\x18\x02 \x01(\t\x12<\n\x07offsets\x18\x03 \x03(\x0b\x32+.trilith.events.v1.KeepRequest.OffsetsEntry\x1a.\n\x0cOffsetsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\x04:\x02\x38\x01\"\x0e\n\x0cKeepResponse2\xc0\x02\n\x06\x45vents\x12M\n\x06\x41ppend\x12 .trilith.events.v1.AppendRequest\x1a!.trilith.events.v1.AppendResponse\x12S\n\x08\x44\x65scribe\x12\".trilith.events.v1.DescribeRequest\x1a#.trilith.events.v1.DescribeResponse\x12I\n\x04Read\x12\x1e.trilith.events.v1.ReadRequest\x1a\x1f.trilith.events.v1.ReadResponse0\x01\x12G\n\x04Keep\x12\x1e.trilith.events.v1.KeepRequest\x1a\x1f.trilith.events.v1.KeepResponseB/\n\x11trilith.events.v1Z\x1atrilith/events/v1;eventsv1b\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -32,21 +32,21 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_APPENDRESPONSE']._serialized_start=303
   _globals['_APPENDRESPONSE']._serialized_end=391
   _globals['_DESCRIBEREQUEST']._serialized_start=393
-  _globals['_DESCRIBEREQUEST']._serialized_end=426
-  _globals['_DESCRIBERESPONSE']._serialized_start=428
-  _globals['_DESCRIBERESPONSE']._serialized_end=501
-  _globals['_LOG']._serialized_start=503
-  _globals['_LOG']._serialized_end=569
-  _globals['_READREQUEST']._serialized_start=571
-  _globals['_READREQUEST']._serialized_end=670
-  _globals['_READRESPONSE']._serialized_start=672
-  _globals['_READRESPONSE']._serialized_end=731
-  _globals['_KEEPREQUEST']._serialized_start=734
-  _globals['_KEEPREQUEST']._serialized_end=891
-  _globals['_KEEPREQUEST_OFFSETSENTRY']._serialized_start=845
-  _globals['_KEEPREQUEST_OFFSETSENTRY']._serialized_end=891
-  _globals['_KEEPRESPONSE']._serialized_start=893
-  _globals['_KEEPRESPONSE']._serialized_end=907
-  _globals['_EVENTS']._serialized_start=910
-  _globals['_EVENTS']._serialized_end=1230
+  _globals['_DESCRIBEREQUEST']._serialized_end=448
+  _globals['_DESCRIBERESPONSE']._serialized_start=450
+  _globals['_DESCRIBERESPONSE']._serialized_end=523
+  _globals['_LOG']._serialized_start=525
+  _globals['_LOG']._serialized_end=591
+  _globals['_READREQUEST']._serialized_start=593
+  _globals['_READREQUEST']._serialized_end=692
+  _globals['_READRESPONSE']._serialized_start=694
+  _globals['_READRESPONSE']._serialized_end=753
+  _globals['_KEEPREQUEST']._serialized_start=756
+  _globals['_KEEPREQUEST']._serialized_end=913
+  _globals['_KEEPREQUEST_OFFSETSENTRY']._serialized_start=867
+  _globals['_KEEPREQUEST_OFFSETSENTRY']._serialized_end=913
+  _globals['_KEEPRESPONSE']._serialized_start=915
+  _globals['_KEEPRESPONSE']._serialized_end=929
+  _globals['_EVENTS']._serialized_start=932
+  _globals['_EVENTS']._serialized_end=1252
 # @@protoc_insertion_point(module_scope)

@@ -125,13 +125,17 @@ class DescribeRequest(google.protobuf.message.Message):
     DESCRIPTOR: google.protobuf.descriptor.Descriptor
 
     STREAM_FIELD_NUMBER: builtins.int
+    SKIP_COLUMNS_FIELD_NUMBER: builtins.int
     stream: builtins.str
+    skip_columns: builtins.bool
+    """Leave `columns` empty. To list them, the service must read the newest file of each log."""
     def __init__(
         self,
         *,
         stream: builtins.str = ...,
+        skip_columns: builtins.bool = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["stream", b"stream"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["skip_columns", b"skip_columns", "stream", b"stream"]) -> None: ...
 
 Global___DescribeRequest: typing_extensions.TypeAlias = DescribeRequest
 

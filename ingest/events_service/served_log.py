@@ -113,7 +113,7 @@ class ServedLogSource:
 
     def known_columns(self) -> list[str]:
         """Return the columns of recent records, if there are any. Raises SourceError."""
-        return list(self._describe(self._away_s).columns)
+        return list(self._describe(self._away_s, skip_columns=False).columns)
 
     def preview(self, partition: str) -> Iterator[EventChunk]:
         for chunk in self._reading(partition, 0, follow=False):
@@ -208,10 +208,10 @@ class ServedLogSource:
         # A log that is added from now on holds only new records.
         self._begin = "beginning"
 
-    def _describe(self, away_s: float) -> pb.DescribeResponse:
+    def _describe(self, away_s: float, *, skip_columns: bool = True) -> pb.DescribeResponse:
         try:
             found: pb.DescribeResponse = self._stub.Describe(
-                pb.DescribeRequest(stream=self._stream),
+                pb.DescribeRequest(stream=self._stream, skip_columns=skip_columns),
                 timeout=max(away_s, _CALL_TIMEOUT_S),
                 wait_for_ready=away_s > 0,
                 metadata=self._address.metadata,

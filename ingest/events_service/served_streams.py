@@ -30,12 +30,12 @@ class ServedStreams:
     def __init__(self, folder: Path) -> None:
         self._folder = folder
 
-    def describe(self, stream: str) -> pb.DescribeResponse:
+    def describe(self, request: pb.DescribeRequest) -> pb.DescribeResponse:
         """Describe a stream's logs, creating the stream if it is new.
 
         Raises StreamNameError, SourceError, CorruptSegmentError or OSError.
         """
-        source = self._source(stream)
+        source = self._source(request.stream)
         return pb.DescribeResponse(
             logs=[
                 pb.Log(
@@ -46,7 +46,7 @@ class ServedStreams:
                 )
                 for log in source.logs()
             ],
-            columns=source.known_columns(),
+            columns=() if request.skip_columns else source.known_columns(),
         )
 
     def read(

@@ -107,7 +107,7 @@ class EventsService(pb_grpc.EventsServicer):
         self, request: pb.DescribeRequest, context: grpc.ServicerContext
     ) -> pb.DescribeResponse:
         with self._serving(context):
-            return self._served.describe(request.stream)
+            return self._served.describe(request)
 
     def Read(  # noqa: N802
         self, request: pb.ReadRequest, context: grpc.ServicerContext

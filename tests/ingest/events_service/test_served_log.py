@@ -6,6 +6,7 @@ import threading
 import time
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any
+from unittest.mock import Mock
 
 import grpc
 import pytest
@@ -195,3 +196,13 @@ def test_readers_leave_room_for_appends_and_are_limited(tmp_path: Path) -> None:
                     is_held = True
             # Another one gets the place once its holder's time is over.
             assert take(source.read(partition, 0), 200_000) == list(range(200_000))
+
+
+def test_only_a_request_for_the_columns_scans_the_log(server: EventsServer, monkeypatch) -> None:
+    server.streams.stream("clicks").append(numbered(0, 3))
+    scan = Mock(return_value=["n"])
+    monkeypatch.setattr(LogSource, "known_columns", scan)
+    source = served(server)
+    assert [source.records(partition) for partition in source.partitions()] == [3]
+    assert scan.call_count == 0
+    assert source.known_columns() == ["n"]
