@@ -46,6 +46,9 @@ spec:
               - {name: RAY_health_check_failure_threshold, value: "3"}
               - {name: RAY_health_check_initial_delay_ms, value: "0"}
               - {name: RAY_worker_niceness, value: "0"}
+              - {name: RAY_event_stats, value: "0"}
+              - {name: RAY_task_events_report_interval_ms, value: "10000"}
+              - {name: RAY_LOG_MONITOR_MANY_FILES_THRESHOLD, value: "0"}
             # KubeRay's own probes need wget and Ray's dashboard, which the image does not have.
             startupProbe: {tcpSocket: {port: 6379}, periodSeconds: 2, failureThreshold: 60}
             readinessProbe: {tcpSocket: {port: 6379}}
