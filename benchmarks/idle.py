@@ -84,12 +84,17 @@ def name_of(process: psutil.Process) -> str:
 
 
 def thread_seconds() -> Counter[tuple[int, int]]:
-    """Return the CPU seconds of each thread of all descendants, by process and thread ID."""
+    """Return the CPU seconds of all descendants, by process and thread ID. ID 0 stands for exited threads."""
     found: dict[tuple[int, int], Any] = {}
     for process in psutil.Process().children(recursive=True):
-        for file in Path(f"/proc/{process.pid}/task").glob("*/schedstat"):
-            with suppress(OSError):
-                found[process.pid, int(file.parent.name)] = int(file.read_text().split()[0]) / 1e9
+        with suppress(psutil.Error):
+            exited_s = sum(process.cpu_times()[:2])
+            for file in Path(f"/proc/{process.pid}/task").glob("*/schedstat"):
+                with suppress(OSError):
+                    cpu_s = int(file.read_text().split()[0]) / 1e9
+                    found[process.pid, int(file.parent.name)] = cpu_s
+                    exited_s -= cpu_s
+            found[process.pid, 0] = exited_s
     return Counter(found)
 
 
@@ -98,7 +103,8 @@ def idle_cores(duration_s: float, *, by_thread: bool) -> Figures:
     names = {child.pid: name_of(child) for child in psutil.Process().children(recursive=True)}
     before, began_s = thread_seconds(), time.monotonic()
     time.sleep(duration_s)
-    used, duration_s = thread_seconds() - before, time.monotonic() - began_s
+    used, duration_s = thread_seconds(), time.monotonic() - began_s
+    used.subtract(before)
     cores: dict[str, float] = {}
     for (pid, thread), cpu_s in used.items():
         name = names.get(pid, "ray: new processes")
