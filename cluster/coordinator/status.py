@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import socket
 from dataclasses import replace
+from functools import cache
 from importlib.metadata import PackageNotFoundError, version
 from typing import TYPE_CHECKING
 
@@ -154,6 +155,7 @@ def state_of(coordinator: Coordinator, paused: Sequence[Pausable]) -> str:
     return "training"
 
 
+@cache
 def _version() -> str:
     try:
         return version("trilith") or "unknown"

@@ -42,6 +42,8 @@ if TYPE_CHECKING:
 
 # If a leader does not respond within this time, its previous table statistics are used.
 _TABLES_S = 1.0
+# An idle job's table statistics are fetched this often.
+_IDLE_TABLES_S = 5.0
 # Comparing the model with the baseline takes milliseconds, and the result changes slowly.
 _COMPARE_S = 5.0
 # A lasting problem of a closed loop is logged this often.
@@ -79,6 +81,7 @@ class RunningJob:
             one.name for one in coordinator.job.plan.shards[0].tables if one.is_state
         }
         self._tables_due_s = float("-inf")
+        self._refreshed: tuple[float, object] = 0.0, None
         self._compared: tuple[float, Underperformance | None] = float("-inf"), None
         self._diagnosed: tuple[float, LoopProblem | None] = float("-inf"), None
         self._warn_at_s: dict[str, float] = {}
@@ -144,9 +147,18 @@ class RunningJob:
             with suppress(PsError):
                 self._tables[shard] = led.instance.port.tables()
 
+    def refresh(self) -> None:
+        """Call look(), unless the job has been idle since a recent refresh."""
+        job, (due_s, known) = self.coordinator.job, self._refreshed
+        now_s = job.clock.monotonic_s()
+        state = job.members.changes, job.leaders.routing_table.version
+        if now_s >= self._tables_due_s and (state != known or now_s >= due_s):
+            self._refreshed = now_s + _IDLE_TABLES_S, state
+            self.look()
+
     def snapshot(self) -> JobSnapshot:
         """Return the current state of the job and all its processes, for the status page."""
-        self.look()
+        self.refresh()
         return self._snapshot(self.target.status())
 
     def _problems(self, status: JobStatus) -> Sequence[Problem]:

@@ -76,6 +76,8 @@ class Labeler:
 
     def counters(self, shown: list[tuple[pa.RecordBatch, I32]], touched: I32) -> list[DueExamples]:
         """Return the count-only records of new impressions, and of the new actions of the `touched` entries."""
+        if not shown and not len(touched):
+            return []
         table, counters = self._entries, []
         for records, entries in shown:
             is_used = ~self.is_unused(entries)

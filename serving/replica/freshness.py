@@ -80,6 +80,7 @@ class StalenessWindow:
         self._ring = np.zeros(capacity, dtype=np.float64)
         self._recorded = 0
         self._by_shard: dict[int, float] = {}
+        self._summary = StalenessSummary(blocks=0, p50_s=None, p99_s=None, max_s=None)
         self._lock = threading.Lock()
 
     def record(self, staleness_s: float, shard: int = 0) -> None:
@@ -97,9 +98,10 @@ class StalenessWindow:
     def summary(self) -> StalenessSummary:
         """Return the staleness percentiles of recent model updates, and the count of all updates recorded."""
         with self._lock:
-            seen = self._ring[: self._recorded].copy()
-            recorded = self._recorded
-        if not len(seen):
-            return StalenessSummary(blocks=0, p50_s=None, p99_s=None, max_s=None)
-        p50, p99, highest = (float(x) for x in np.percentile(seen, (50, 99, 100)))
-        return StalenessSummary(blocks=recorded, p50_s=p50, p99_s=p99, max_s=highest)
+            if self._summary.blocks != self._recorded:
+                seen = np.sort(self._ring[: self._recorded])
+                # This equals np.percentile, which takes several times as long.
+                ranks = np.multiply((0.5, 0.99, 1.0), len(seen) - 1)
+                percentiles = np.interp(ranks, np.arange(len(seen)), seen)
+                self._summary = StalenessSummary(self._recorded, *map(float, percentiles))
+            return self._summary

@@ -25,6 +25,7 @@ if TYPE_CHECKING:
     from collections.abc import Mapping
 
     from grpc import StatusCode
+    from prometheus_client.samples import Sample
 
     from trilith.base.rpc.web_server import WebServer
     from trilith.serving.replica.replica import Replica
@@ -66,6 +67,8 @@ class ServingMetrics:
         # Cache these, because labels() costs as much as recording a value.
         self._by_outcome: dict[tuple[str, str], tuple[Counter, Histogram]] = {}
         self._rejections: dict[tuple[str, StatusCode], Counter] = {}
+        # The request counts at which the latency histogram was last read, and its samples.
+        self._timed: tuple[list[Sample], list[Sample]] = [], []
         self._candidates = Histogram(
             "trilith_serving_candidates",
             "Number of candidates per successful request.",
@@ -157,17 +160,17 @@ class ServingMetrics:
 
     def requests(self) -> RequestCounts:
         self._count()
-        logged = (self.impressions, self.impressions_unused, self._dropped_by_reason)
-        counted = (self._requests, self._latency, *logged)
-        families = (family for one in counted for family in one.collect())
-        return request_counts(sample[:3] for family in families for sample in family.samples)
+        calls, (known, latencies) = _samples(self._requests), self._timed
+        if calls != known:  # the histogram is slow to read, and each heartbeat needs it
+            self._timed = calls, (latencies := _samples(self._latency))
+        logged = _samples(self.impressions, self.impressions_unused, self._dropped_by_reason)
+        return request_counts(sample[:3] for sample in (*calls, *latencies, *logged))
 
     def answers_by_model(self) -> dict[str, int]:
         """Return each model's prediction count, which grows only while the server has several models."""
         return {
             sample.labels["model"]: int(sample.value)
-            for metric in self.answers.collect()
-            for sample in metric.samples
+            for sample in _samples(self.answers)
             if sample.name.endswith("_total")
         }
 
@@ -186,8 +189,8 @@ class ServingMetrics:
                     known = self._requests.labels(method, code), self._latency.labels(method)
                     self._by_outcome[method, code] = known
                 requests, latency = known
-                requests.inc()
                 latency.observe(seconds)
+                requests.inc()  # last, so that requests() notices every new latency
         with suppress(IndexError):
             while True:
                 candidates, unknown_fids = self._predictions.popleft()
@@ -198,6 +201,10 @@ class ServingMetrics:
 
     def _gauge(self, name: str, text: str) -> Gauge:
         return Gauge(f"trilith_replica_{name}", text, registry=self.registry)
+
+
+def _samples(*metrics: Counter | Histogram) -> list[Sample]:
+    return [found for metric in metrics for family in metric.collect() for found in family.samples]
 
 
 def _newest_event_s(replica: Replica) -> float:

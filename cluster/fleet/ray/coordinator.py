@@ -64,8 +64,8 @@ _COMPILE_S = 240.0
 # Running processes respond within this time. A successor waits for the others in the background.
 _ADOPT_S = 3.0
 _NOTIFY_S = 1.0
-# How often to fetch the shards' table statistics. An idle job does so once in so many polls.
-_POLL_S, _IDLE_POLLS = 1.0, 5
+# How often to refresh the shards' table statistics and the replicas' addresses.
+_POLL_S = 1.0
 _AGAIN_S = 2.0
 _LISTED_S, _LISTED_POLL_S = 60.0, 0.02
 # How long workers and replicas get to exit gracefully, including requests in flight.
@@ -375,12 +375,8 @@ class CoordinatorActor:
                 raise ProcessStartError(missing[0].name, why)
 
     def _look_at_tables(self, running: RunningJob) -> None:
-        members, known, skipped = running.coordinator.job.members, -1, 0
         while not self._ended.wait(_POLL_S):
-            skipped += 1
-            if members.changes != known or skipped >= _IDLE_POLLS:
-                known, skipped = members.changes, 0
-                running.look()
+            running.refresh()
 
     def _write_addresses(self, coordinator: Coordinator) -> None:
         with coordinator.job.store.checkpoints("discovery").reading() as catalog:

@@ -8,6 +8,8 @@ import pytest
 
 from tests.simulation.served import served_counts
 from tests.simulation.stream import expected_counts
+from trilith.cluster.fleet.running_job import RunningJob
+from trilith.cluster.status_page.incidents import Incidents
 
 LENGTHS = {"p": 40}
 
@@ -52,3 +54,17 @@ def test_a_nudged_worker_stops_waiting_for_its_stream(idle):
         began_s = world.scheduler.monotonic_s()
         world.coordinator.checkpoints.commit()
         assert world.scheduler.monotonic_s() - began_s < 0.1
+
+
+def test_table_statistics_are_fetched_after_training_and_otherwise_every_five_seconds(idle):
+    world = idle()
+    job = RunningJob(world.coordinator, Incidents(world.scheduler))
+    job.look = Mock(wraps=job.look)
+    for _ in range(4):
+        job.snapshot()
+        world.scheduler.sleep(2.0)
+    assert job.look.call_count == 2
+    world.train_to(20)
+    world.scheduler.sleep(0.5)
+    job.snapshot()
+    assert job.look.call_count == 3

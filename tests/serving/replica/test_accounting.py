@@ -4,6 +4,7 @@ import copy
 import os
 import pickle
 from dataclasses import replace
+from unittest.mock import Mock
 
 import numpy as np
 import pytest
@@ -21,6 +22,7 @@ from trilith.serving.replica.replica import Replica
 from trilith.serving.replica.row_memory import lines_for, most_used
 from trilith.serving.replica.row_store import RowChanges, ServingTable, TableStore, TableStores
 from trilith.serving.replica.shard_tables import ShardTables
+from trilith.serving.server.metrics import ServingMetrics
 
 SPEC = TableSpec(TABLE, 2, Sgd(), capacity_rows=1_000)
 
@@ -113,6 +115,32 @@ def test_staleness_percentiles_cover_the_latest_updates():
     summary = window.summary()
     assert (summary.blocks, summary.p50_s, summary.p99_s, summary.max_s) == (102, 50, 99, 100)
     assert window.by_shard() == {0: 100}
+
+
+def test_staleness_percentiles_are_interpolated_and_follow_each_update():
+    window, seen = StalenessWindow(5), []
+    for seconds in (3.0, 1.0, 4.0, 1.5, 9.0, 2.0, 6.0):
+        window.record(seconds)
+        seen.append(seconds)
+        summary = window.summary()
+        expected = np.percentile(seen[-5:], (50, 99, 100))
+        assert (summary.p50_s, summary.p99_s, summary.max_s) == pytest.approx(expected)
+        assert window.summary() is summary
+
+
+def test_request_counts_read_the_latencies_only_after_new_requests():
+    metrics = ServingMetrics(Mock())
+    collect = metrics._latency.collect = Mock(wraps=metrics._latency.collect)
+    for calls in (1, 2):
+        metrics.observe_call("Predict", "OK", 0.25)
+        for _ in range(2):
+            counts = metrics.requests()
+            assert (counts.calls, sum(counts.by_latency), counts.total_s) == (
+                calls,
+                calls,
+                calls / 4,
+            )
+        assert collect.call_count == calls
 
 
 @pytest.mark.parametrize(
