@@ -44,6 +44,8 @@ class MemoryBudget:
     def before_push(self) -> None:
         """Decide which tables refuse the new IDs of the next push."""
         for rows in self._evicting:
+            if rows.unranked:
+                rows.rank_loaded()
             rows.next_epoch()
         if self.limit_bytes and not self._most_rows and self.fill >= 1:
             for table, size in self._row_bytes.items():

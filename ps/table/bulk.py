@@ -42,7 +42,7 @@ def load(rows: TableRows, change: TableDelta, *, fresh: bool) -> None:
     state = change.state if rows.with_state else _NO_STATE
     if not fresh:
         upsert(rows, change.fids, change.weights, state, change.last_seen_s, mark=False)
-        counters[index.REMOVED] = listed
+        counters[index.REMOVED], rows.unranked = listed, rows.used
         return
     if len(rows) + change.fids.size > rows.capacity_rows:
         raise TableFullError(rows.spec.name, rows.capacity_rows)
@@ -55,6 +55,7 @@ def load(rows: TableRows, change: TableDelta, *, fresh: bool) -> None:
         for_kernel(state).reshape(-1),
         scratch()[0],
     )
+    rows.unranked = rows.used
 
 
 def upsert(

@@ -27,6 +27,8 @@ _LAST_SECOND = (1 << 32) - 1
 _ONE, _LAST_EPOCH = np.uint32(1), int(layout.FREE_EPOCH) - 1
 # The rows sampled per eviction, so that evicted rows are among the oldest 6 %.
 _SAMPLED = 16
+# rank_loaded() reads this many words per call, which takes a few milliseconds, and gives stamps up to _TOP_RANK.
+_RANKED_WORDS, _TOP_RANK = 1 << 20, np.uint32(1 << 16)
 # Admission arrays that give every slot the probability 0.
 _ALL_SLOTS, _NEVER = np.ones(1 << 16, np.uint8), np.array([0, 0, admit.ADMIT_WITH_PROBABILITY, 0.0])
 
@@ -58,6 +60,7 @@ class TableRows:
     removed: The feature IDs removed since the last model version, followed by spare capacity.
     recent: The cache of row numbers for per-example training (ps.kernels.example_rows), once that has begun.
     is_closed: Whether training refuses new IDs (ps.table.budget).
+    unranked: The rows below this number may have been loaded without a stamp.
     """
 
     __slots__ = (
@@ -72,6 +75,7 @@ class TableRows:
         "recent",
         "removed",
         "spec",
+        "unranked",
         "with_state",
     )
 
@@ -89,7 +93,7 @@ class TableRows:
         self.epoch = np.uint32(1)
         self.recent: U64 | None = None
         self.is_closed = False
-        self._reported = 0
+        self._reported = self.unranked = 0
 
     def __len__(self) -> int:
         return self.arrays.counters.item(index.LIVE)
@@ -111,7 +115,7 @@ class TableRows:
         for part, saved in zip(self._parts(), image.parts, strict=True):
             part[:] = saved
         self.room_for_removals(0)[: image.removed.size] = image.removed
-        self.epoch = image.epoch
+        self.epoch, self.unranked = image.epoch, self.used
 
     def _parts(self) -> list[npt.NDArray[Any]]:
         arrays, counters = self.arrays, self.arrays.counters
@@ -153,6 +157,20 @@ class TableRows:
             stamps[stamps != layout.FREE_EPOCH] >>= 1
             self.epoch = np.uint32(_LAST_EPOCH >> 1)
         self.epoch += _ONE
+
+    def rank_loaded(self) -> None:
+        """Stamp some more loaded rows by the data that they hold, because a checkpoint stores no stamps."""
+        at, end = self.layout, self.unranked
+        self.unranked = max(end - 1 - _RANKED_WORDS // at.stride, 0)
+        self.epoch = max(self.epoch, _TOP_RANK)
+        rows = self.arrays.words[self.unranked * at.stride : end * at.stride].reshape(-1, at.stride)
+        stamps = rows[:, at.epoch_at].view(np.uint32)
+        rows = rows[loaded := stamps == 0]
+        state = rows[:, at.state_at :][:, : at.state_width]
+        evidence = self.spec.optimizer.evidence(state) if at.state_width else None
+        held = rows[:, at.weights_at :][:, : at.width] if evidence is None else evidence[:, None]
+        # The bits of a float grow with its logarithm, and empty entries are 0.
+        stamps[loaded] = 1 + (np.abs(held).view(np.uint32) >> 15).mean(axis=1)
 
     def contains(self, fids: U64, clock_s: int) -> Bool:
         """Return a mask of the feature IDs that have an unexpired row at clock_s."""
@@ -227,14 +245,8 @@ class TableRows:
         meta = self.arrays.meta
         rows = rows[meta[rows * at.stride + at.epoch_at] != layout.FREE_EPOCH]
         stamps, seen_s = (meta[rows * at.stride + word] for word in (at.epoch_at, at.last_seen_at))
-        held: Any = stamps
-        if not stamps.all():  # a checkpoint has no stamps, so its rows with the least data go first
-            words = self.arrays.words[: self.used * at.stride].reshape(-1, at.stride)[rows]
-            state, own = words[:, at.state_at :][:, : at.state_width], words[:, at.weights_at :]
-            if not at.state_width or (held := self.spec.optimizer.evidence(state)) is None:
-                held = np.abs(own[:, : at.width]).view(np.uint32).sum(axis=1)  # sums logarithms
         # The sort is stable, so that all CPUs choose the same rows.
-        oldest = np.lexsort((held, stamps, seen_s))[:count]
+        oldest = np.lexsort((stamps, seen_s))[:count]
         counters[index.EVICTED] += self.remove(self.arrays.keys[rows[oldest] * (at.stride // 2)])
 
     def most_removals(self, missing: Int) -> int:

@@ -150,9 +150,12 @@ def test_pair_counts_keep_the_ids_in_use_at_max_rows_and_the_old_ids_at_the_limi
 
 
 @pytest.mark.parametrize("optimizer", [Sgd(learning_rate=1.0), AdaGrad()])
-def test_a_restored_table_keeps_its_most_trained_ids_among_equal_times(optimizer):
+@pytest.mark.parametrize("capacity_rows", [None, 1_000])
+def test_a_restored_table_keeps_its_most_trained_ids_among_equal_times(optimizer, capacity_rows):
     rows = TableSpec("rows", 1, optimizer)
     spec = ShardSpec("m", (rows,), memory_bytes=1_000 * memory.row_bytes(rows), evicts=True)
+    if capacity_rows:
+        spec = ShardSpec("m", (replace(rows, capacity_rows=capacity_rows, on_full="evict"),))
     saved, shard, standby = Shard(spec), Shard(spec), Shard(spec)
     trained = train_in_one_second(saved).pull(HOT)
     saved.seal(0)
