@@ -1,4 +1,4 @@
-"""The status of a checkpoint store that is slow to respond."""
+"""Checkpoints and the store's status, when shards, workers or the store are slow or fail."""
 
 from __future__ import annotations
 

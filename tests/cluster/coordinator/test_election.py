@@ -1,4 +1,4 @@
-"""Which process is to lead a shard."""
+"""Elections choose each shard's leader, supervision replaces it, and standbys follow it."""
 
 from __future__ import annotations
 

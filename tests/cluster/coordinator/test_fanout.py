@@ -1,4 +1,4 @@
-"""Concurrent calls to many processes, some of which do not respond."""
+"""Concurrent calls to many processes and barriers, when some processes do not respond."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The publishing guard watches the stream for as long as the job runs."""
+"""The publishing guard watches the stream, saves its holds and posts its alarms."""
 
 from __future__ import annotations
 

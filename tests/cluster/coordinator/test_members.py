@@ -1,4 +1,4 @@
-"""Heartbeats are remembered for a limited time, and each assignment's examples are counted once."""
+"""Heartbeats are answered and remembered, and determine the counts and the state of training."""
 
 from __future__ import annotations
 

@@ -81,3 +81,10 @@ def test_a_status_may_lag_only_while_many_workers_train() -> None:
     members.reset(None, 1)
     report(5)
     assert members.recently_merged().examples == 200
+
+
+def test_the_pace_of_a_job_grows_with_its_size():
+    assert [pace.beat_s(workers) for workers in (1, 33, 100)] == [0.25, 0.66, 2]
+    assert [pace.review_s(workers) for workers in (1, 50)] == [0, 0.5]
+    assert [pace.poll_s(shards) for shards in (1, 17)] == [0, 17 / 16]
+    assert [pace.metrics_age_s(workers) for workers in (1, 4, 5, 40)] == [0, 0, 0.25, 2]

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import pytest
 
-from trilith.cluster.coordinator import pace
 from trilith.cluster.coordinator.parallelism import Parallelism
 from trilith.job.schema.train_section import TrainSection
 
@@ -93,10 +92,3 @@ def test_unknown_or_earlier_event_times_do_not_make_a_stream_sparse():
     for number, time_us in enumerate((0, 0, 10**15, 10**15 - 1, 10**14), 100):
         parallelism.observe(number * AGE, time_us)
         assert parallelism.limit(8).workers == 8
-
-
-def test_the_pace_of_a_job_grows_with_its_size():
-    assert [pace.beat_s(workers) for workers in (1, 33, 100)] == [0.25, 0.66, 2]
-    assert [pace.review_s(workers) for workers in (1, 50)] == [0, 0.5]
-    assert [pace.poll_s(shards) for shards in (1, 17)] == [0, 17 / 16]
-    assert [pace.metrics_age_s(workers) for workers in (1, 4, 5, 40)] == [0, 0, 0.25, 2]

@@ -1,4 +1,4 @@
-"""Whether the job behind another one's model lives, as the lease of its store says."""
+"""The state of a challenger's job, the challenger's score, and the checks before it is served."""
 
 from __future__ import annotations
 

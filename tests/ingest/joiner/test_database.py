@@ -105,3 +105,16 @@ def test_parked_rows_are_taken_by_whole_ticks_until_there_are_enough(tmp_path):
         ):
             assert parked.take_due(until_ticks * tick_us, enough).tolist() == taken.tolist()
             assert parked.taken_us == end_ticks * tick_us
+
+
+@pytest.mark.parametrize(("is_temporary", "checks"), [(False, 0), (True, 3)])
+def test_a_scan_checks_the_block_of_every_eighth_key_and_only_in_a_temporary_file(
+    tmp_path, monkeypatch, is_temporary, checks
+):
+    keys = [bytes([number]) for number in range(17)]
+    monkeypatch.setattr(pa, "py_buffer", locate := Mock(wraps=pa.py_buffer))
+    with closing(Database(tmp_path / "file", is_temporary=is_temporary)) as opened:
+        opened.write(lambda transaction: [transaction.put(key, b"") for key in keys])
+        with opened.reading() as transaction:
+            assert database.keys_between(transaction, keys[0], keys[-1]) == keys
+    assert locate.call_count == checks

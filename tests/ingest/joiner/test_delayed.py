@@ -1,5 +1,7 @@
 """Records are released when their labels arrive, in that order, from memory or from disk."""
 
+from __future__ import annotations
+
 import tempfile
 from contextlib import closing
 
@@ -54,3 +56,16 @@ def test_records_are_released_in_the_order_of_their_labels(monkeypatch, tmp_path
 def test_a_batch_without_rows_has_empty_columns():
     assert column_of(pa.record_batch({"n": pa.array([], pa.int8())}), KNOWN).tolist() == []
     assert column_of(pa.record_batch({KNOWN: [7]}), KNOWN).tolist() == [7]
+
+
+@pytest.mark.parametrize(("memory_bytes", "files"), [(63, 1), (64, 0), (65, 0)])
+def test_records_move_to_disk_only_if_they_exceed_the_memory(
+    monkeypatch, tmp_path, memory_bytes, files
+):
+    monkeypatch.setattr(segments, "SEGMENT_ROWS", 1)
+    monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
+    with closing(WaitingRecords()) as waiting:
+        for at in np.array([[1], [2]]):  # each record has four columns of 8 bytes
+            waiting.add(pa.record_batch({"n": at}), at, at, at, at.astype(np.uint64))
+        assert list(waiting.release(0, memory_bytes)) == []
+        assert len(list(tmp_path.glob("*/*"))) == files

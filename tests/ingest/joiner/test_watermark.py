@@ -1,4 +1,4 @@
-"""The exact watermark of live streams: their lateness, idle partitions and pauses. Time is simulated."""
+"""The watermark of live streams, and the times at which a joiner joins and commits. Time is simulated."""
 
 from __future__ import annotations
 

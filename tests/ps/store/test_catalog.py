@@ -355,3 +355,12 @@ def test_a_poll_follows_a_replaced_store_whose_newest_name_sorts_first(tmp_path)
     assert poller.poll().at == Cursor(2, 2)
     put(location, alone(3, 2))
     assert poller.poll().at == Cursor(3, 2)
+
+
+def test_the_manifests_of_a_catalog_share_their_common_parts_in_memory(tmp_path):
+    store = open_location(str(tmp_path))
+    for made in map(make_manifest, (1, 2)):
+        store.write(manifest_name(made.at), [encode_manifest(made)])
+    first, second = CheckpointCatalog(store).survey().oldest_first()
+    assert first.description is second.description
+    assert first.shards[0].blocks[0] is second.shards[0].blocks[0]

@@ -24,6 +24,7 @@ from trilith.ps.block.block import Cursor, DenseDelta, TableDelta
 from trilith.ps.messages import Push
 from trilith.ps.state.counters import WindowedCounters
 from trilith.ps.store.block_file import write_block
+from trilith.ps.store.checkpoint_reader import CheckpointReader
 from trilith.ps.store.compaction import compact
 from trilith.ps.store.description import TableDescription, describe
 from trilith.ps.store.diff import DenseDiff, TableDiff, diff_checkpoints
@@ -414,3 +415,25 @@ def test_an_inspected_row_has_its_own_statistics(holding, monkeypatch):
         (1, 1, 1_600_000_000),
     ]
     assert not slot.examples[2].counted
+
+
+@pytest.mark.parametrize(("spare_bytes", "passes"), [(0, 1), (-1, 2)])
+def test_a_checkpoint_is_read_in_one_pass_if_three_copies_fit_into_memory(spare_bytes, passes):
+    files, location = folder()
+    size = write_block(
+        location,
+        make_block(
+            1, {"default": table_delta(np.random.default_rng(0), (8, 8), [1 << 48])}, shard=0
+        ),
+    )
+    made = replace(make_manifest(1, [ShardChain(0, None, (Cursor(1, 1),))]), model="m")
+    reader, memory_bytes = CheckpointReader(location, made), 3 * size + spare_bytes
+    for read, times in (
+        (lambda: [reader.dense()["d1"] for _ in range(2)], 1),
+        (lambda: count_expired(location, made, memory_bytes=memory_bytes), passes),
+        (lambda: inspect_slot(location, made, 1, memory_bytes=memory_bytes), passes),
+        (lambda: diff_checkpoints(location, made, made, memory_bytes=2 * memory_bytes), 2 * passes),
+    ):
+        files.reads.clear()
+        read()
+        assert sum(files.reads.values()) == times * size

@@ -5,14 +5,12 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
-import numpy as np
 import pytest
 
 from tests.ps.shards import SPEC, make_push
-from tests.ps.store.blocks_by_hand import make_block, table_delta
-from tests.ps.store.folder import folder
+from tests.ps.store.blocks_by_hand import make_block
 from tests.ps.store.leases import take
-from tests.ps.store.manifests import DESCRIPTION, chain, make_manifest
+from tests.ps.store.manifests import DESCRIPTION, chain
 from trilith.base.clock import ManualClock, SystemClock
 from trilith.base.errors import FencedError, StoreError, StoreInUseError
 from trilith.ps.block.block import Cursor
@@ -20,14 +18,11 @@ from trilith.ps.block.header import header_of
 from trilith.ps.shard import Shard
 from trilith.ps.store.block_file import write_block
 from trilith.ps.store.catalog import CheckpointCatalog
-from trilith.ps.store.checkpoint_reader import CheckpointReader
 from trilith.ps.store.description import describe
-from trilith.ps.store.diff import diff_checkpoints
-from trilith.ps.store.inspection import count_expired, inspect_slot
 from trilith.ps.store.lease import StoreLease, acquire_lease
 from trilith.ps.store.lease_record import LeaseHolder, lease_in_force
-from trilith.ps.store.manifest import ShardChain, encode_manifest
-from trilith.ps.store.names import manifest_name, merged_at
+from trilith.ps.store.manifest import ShardChain
+from trilith.ps.store.names import merged_at
 from trilith.ps.store.opening import open_location
 from trilith.ps.store.restore import restore_shards
 from trilith.ps.store.writer import StoreWriter, WrittenEpoch
@@ -182,34 +177,3 @@ def test_new_files_replace_only_the_part_of_the_chain_that_they_cover(tmp_path, 
                         {shard: make_block(5, shard=shard, after=Cursor(follows, 1))}, 0, 5
                     )
                 )
-
-
-def test_the_manifests_of_a_catalog_share_their_common_parts_in_memory(tmp_path):
-    store = open_location(str(tmp_path))
-    for made in map(make_manifest, (1, 2)):
-        store.write(manifest_name(made.at), [encode_manifest(made)])
-    first, second = CheckpointCatalog(store).survey().oldest_first()
-    assert first.description is second.description
-    assert first.shards[0].blocks[0] is second.shards[0].blocks[0]
-
-
-@pytest.mark.parametrize(("spare_bytes", "passes"), [(0, 1), (-1, 2)])
-def test_a_checkpoint_is_read_in_one_pass_if_three_copies_fit_into_memory(spare_bytes, passes):
-    files, location = folder()
-    size = write_block(
-        location,
-        make_block(
-            1, {"default": table_delta(np.random.default_rng(0), (8, 8), [1 << 48])}, shard=0
-        ),
-    )
-    made = replace(make_manifest(1, [chain(0, None, [1])]), model="m")
-    reader, memory_bytes = CheckpointReader(location, made), 3 * size + spare_bytes
-    for read, times in (
-        (lambda: [reader.dense()["d1"] for _ in range(2)], 1),
-        (lambda: count_expired(location, made, memory_bytes=memory_bytes), passes),
-        (lambda: inspect_slot(location, made, 1, memory_bytes=memory_bytes), passes),
-        (lambda: diff_checkpoints(location, made, made, memory_bytes=2 * memory_bytes), 2 * passes),
-    ):
-        files.reads.clear()
-        read()
-        assert sum(files.reads.values()) == times * size

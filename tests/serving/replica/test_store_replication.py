@@ -1,4 +1,4 @@
-"""A replica that follows another job's store retries on schedule and reports each fault. Time is simulated."""
+"""A replica that follows a store or shard leaders retries on schedule and reports each fault. Time is simulated."""
 
 from __future__ import annotations
 
@@ -398,3 +398,14 @@ def test_a_replica_takes_the_shard_count_of_the_store(replica):
     with pytest.raises(NoCheckpointError, match="no complete checkpoint of shard 1"):
         StoreReplication(replica, stored).catch_up()
     assert replica.follows(2)
+
+
+def test_a_base_snapshot_is_not_loaded_again_while_blocks_lead_on_or_nothing_is_new(
+    scheduler, replica
+):
+    stored = Stored(scheduler)
+    replication = StoreReplication(replica, stored)
+    replication.catch_up()
+    stored.epoch, stored.read = 2, Mock(side_effect=[[block(2, {1: 2}, generation=1)], []])
+    replication.catch_up()
+    assert (served(replica), stored.loads) == (2, 1)
