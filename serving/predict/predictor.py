@@ -398,7 +398,10 @@ def choose_slate(wanted: SlateRequest, scores: F32, own: F64 | None, *, are_logi
         # Only an item's most promising candidate competes, so its propensity is also that of the item.
         order = np.argsort(-scores - own * explore.policy.needs_deviations, kind="stable")
         is_kept = items[order] & np.uint64(IDENTITY_MASK) == MISSING_IDENTITY
-        is_kept[np.unique(items[order], return_index=True)[1]] = True
+        # A single place cannot repeat an item, so variants that score differently, such as prices, all compete.
+        variants = np.unique(scores, return_inverse=True)[1] * (explore.places == 1)
+        keys = np.column_stack([items.view(np.int64), variants])[order]
+        is_kept[np.unique(keys, axis=0, return_index=True)[1]] = True
         kept, wanted = np.sort(order[is_kept]), wanted._replace(items=None)
         slate = choose_slate(wanted, scores[kept], own[kept], are_logits=are_logits)
         return replace(slate, candidates=kept[slate.candidates])

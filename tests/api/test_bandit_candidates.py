@@ -82,3 +82,15 @@ def test_only_candidates_that_name_the_same_item_are_repeats():
 
     assert chosen({}, item=["a", "a"]) == [1]
     assert chosen({"item": "a"}) == chosen({}) == chosen({}, item=[None, ""]) == [1, 0]
+
+
+def test_a_single_place_explores_the_variants_of_an_item():
+    model = trilith.Model("logistic", label="click")
+    model.fit({"item": ["a"] * 400, "image": ["x", "y"] * 200, "click": [0, 1] * 200})
+    candidates = {"item": ["a"] * 3, "image": ["x", "y", "y"]}
+    explore = trilith.Explore(trilith.EpsilonGreedy(1.0))
+    slates = [model.choose({}, candidates, request_id=n, explore=explore) for n in range(20)]
+    assert {(slate.candidates[0], slate.propensities[0]) for slate in slates} == {
+        (0, 0.5),
+        (1, 0.5),
+    }
