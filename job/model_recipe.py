@@ -12,6 +12,7 @@ if TYPE_CHECKING:
 
     import pyarrow as pa
 
+    from trilith.ingest.stream.events import Source
     from trilith.job.schema.document import ErrorLocations
     from trilith.job.schema.job_file import LoadedJob
     from trilith.job.schema.train_section import TrainSection
@@ -111,6 +112,8 @@ class RecipeInputs:
     stored: ModelRecipe | None
     base: ModelRecipe | None
     is_loaded: bool  # see TrainedModel
+    # Opens the given columns of the job's files, unsorted. None if the job resumes or loads its own model.
+    open_new: Callable[[Sequence[str]], Source] | None
 
     @property
     def version(self) -> int:

@@ -40,11 +40,13 @@ class TrainedModel:
     """The description of a model in a checkpoint store, and the names of the weights to reset on resume.
 
     is_loaded: Whether the model is used as it was trained, as by `trilith score`, rather than resumed by its job.
+    is_other: Whether it is another job's model, from which this job starts (init_from).
     """
 
     description: ModelDescription
     reset: tuple[str, ...] = ()
     is_loaded: bool = False
+    is_other: bool = False
 
 
 @dataclass(frozen=True)

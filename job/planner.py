@@ -64,7 +64,7 @@ from trilith.ps.store.definition import Definition
 from trilith.worker.metrics.earnings import columns_of
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Callable, Sequence
 
     from trilith.ingest.stream.events import Source
     from trilith.job.model_recipe import FirstRecords
@@ -115,6 +115,11 @@ def resolve(
     def open_first(columns: Sequence[str]) -> Source:
         return source or open_staged(job, columns, errors, follow=follow, events_at=events_at)
 
+    def open_unsorted(columns: Sequence[str]) -> Source:
+        section = settings.source.model_copy(update={"order_by": None, "follow": False})
+        plain = replace(job, settings=settings.model_copy(update={"source": section}))
+        return source or open_staged(plain, columns, errors, follow=False)
+
     look = partial(first_records, open_first)
     served = served_scores(job, train.metrics, follow=follow) if source is None else None
     fit_model = partial(
@@ -125,6 +130,7 @@ def resolve(
         errors,
         bases,
         look,
+        open_unsorted,
         served,
         is_local=spread is None,
     )
@@ -205,6 +211,7 @@ def _model_plan(
     errors: ErrorLocations,
     bases: StoredBases | None,
     look: FirstRecords,
+    open_unsorted: Callable[[Sequence[str]], Source],
     served: ServedScores | None,
     learned: TrainedModel | None,
     *,
@@ -214,7 +221,8 @@ def _model_plan(
     base = None if bases is None else bases.snapshots()[0].manifest.description
     of_store, of_base = (None if one is None else stored_recipe(one, job) for one in (own, base))
     is_loaded = learned is not None and learned.is_loaded
-    given = RecipeInputs(job, errors, look, of_store, of_base, is_loaded)
+    open_new = open_unsorted if learned is None or learned.is_other else None
+    given = RecipeInputs(job, errors, look, of_store, of_base, is_loaded, open_new)
     stored = described.features if (described := own or base) else None
     slots = feature_slots(job.settings.features, stored)
     features = feature_spec(job, slots, errors, learned, stored)

@@ -38,7 +38,7 @@ _COMPARE: Mapping[str, Callable[[Any, Any], Any]] = MappingProxyType(
 _FEATURE = "label"
 # The ways to write a binary label, as NEGATIVE/POSITIVE. False and true are the numbers 0 and 1.
 USUAL_ENCODING, FROM_ONE, _WORDS = "0/1", "1/2", ("no/yes", "n/y", "f/t")
-_STANDARD = MappingProxyType({USUAL_ENCODING: "-1", "-1/1": "0"})  # with the other's negative
+STANDARD = MappingProxyType({USUAL_ENCODING: "-1", "-1/1": "0"})  # with the other's negative
 _NOT_BINARY = "is not 0 and 1, -1 and 1, or true and false"
 _AS_NUMBER = "set positive_if to the positive values, or loss to squared to predict the number"
 _HOW = (
@@ -152,9 +152,9 @@ class LabelSpec:
         if (bad := ~(negative | positive)).any():
             numbers = rows.numbers(_FEATURE, column)
             rows.reject(numbers.missing, _FEATURE, column, MISSING)
-            other = bad & (np.isin(numbers.values, (-1, 0)) | (encoding not in _STANDARD))
+            other = bad & (np.isin(numbers.values, (-1, 0)) | (encoding not in STANDARD))
             if column in rows.encodings:
-                found = _STANDARD.get(encoding, "another value")
+                found = STANDARD.get(encoding, "another value")
                 problem = f"has {found}, but its first records use {encoding}; {_AS_NUMBER}"
                 rows.reject(other, _FEATURE, column, problem)
             elif other.any():
@@ -166,11 +166,11 @@ class LabelSpec:
 def encodings_of(rows: InputRows, column: str) -> dict[str, str]:
     """Map a column to the binary encoding that fits most of its values. Return {} if they do not show one."""
     numbers = rows.numbers(_FEATURE, column)
-    names = (*_STANDARD, FROM_ONE, *(() if numbers.unreadable is None else _WORDS))
+    names = (*STANDARD, FROM_ONE, *(() if numbers.unreadable is None else _WORDS))
     counts = {name: np.sum(_classes(rows, column, name), axis=1) for name in names}
     best = max(counts, key=lambda name: counts[name].sum())
     # Ratings and counts also have 1 and 2, so the other encodings allow only a few stray values.
-    fits = best in _STANDARD or counts[best].sum() >= 0.98 * np.count_nonzero(~numbers.missing)
+    fits = best in STANDARD or counts[best].sum() >= 0.98 * np.count_nonzero(~numbers.missing)
     return {column: best} if fits and (best in _WORDS or counts[best][0]) else {}
 
 

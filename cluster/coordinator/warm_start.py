@@ -58,7 +58,7 @@ def plan_warm_start(plan: Plan, wanted: InitFromSection, reset: Collection[str])
     stored, dropped = manifest.description, frozenset(reset)
     while True:
         # Dropping a feature frees its slot and changes the variables that read it, so repeat.
-        fitted = plan.fitted(TrainedModel(stored, tuple(dropped)))
+        fitted = plan.fitted(TrainedModel(stored, tuple(dropped), is_other=True))
         found = transfer_differences(stored, describe(fitted.shards), dropped)
         if not found.reset:
             break

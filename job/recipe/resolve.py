@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from contextlib import suppress
+from contextlib import closing, suppress
 from dataclasses import replace
+from itertools import islice
 from typing import TYPE_CHECKING
 
 import msgspec
@@ -15,12 +16,13 @@ from trilith.job.model_recipe import VERSION, Decision, ModelRecipe
 from trilith.job.recipe.defaults import Defaults
 from trilith.job.recipe.legacy import legacy_recipe
 from trilith.job.recipe.pairs import with_pairs
+from trilith.job.recipe.slate_roles import first_chunks
 from trilith.job.recipe.slates import decide_slates, slates_of
 from trilith.job.recipe.stacking import decide_stacking
 from trilith.job.recipe.statistics import with_statistics
 from trilith.job.schema.event_source import FilesSource
 from trilith.model.features.rows import InputRows
-from trilith.model.labels import USUAL_ENCODING, encodings_of
+from trilith.model.labels import FROM_ONE, STANDARD, USUAL_ENCODING, encodings_of
 from trilith.model.loss import LOSSES
 
 if TYPE_CHECKING:
@@ -30,6 +32,9 @@ if TYPE_CHECKING:
     from trilith.model.heads import HeadLabels
     from trilith.model.labels import LabelSpec
     from trilith.ps.store.description import ModelDescription
+
+# The most chunks that are read to confirm the encoding 1/2. A chunk has about 8,000 records.
+_CHUNKS, _CHUNKS_PER_FILE = 128, 32
 
 
 def resolve_recipe(
@@ -51,23 +56,30 @@ def resolve_recipe(
 
 def _encodings(given: RecipeInputs, features: FeatureSpec) -> Decision[dict[str, str] | None]:
     """Return the stored encodings of the binary labels, or for a new model those of its first records."""
-    settings, section, found = given.job.settings, given.job.settings.source, dict[str, str]()
-    stored = given.stored and given.stored.labels.value
-    # Reading the first records of a sorted file or a remote stream would delay every start.
-    is_cheap = isinstance(section, FilesSource) and not (section.order_by or settings.stages)
+    settings, found, open_new = given.job.settings, dict[str, str](), given.open_new
+    stored = (given.stored and given.stored.labels.value) or {}
+    # Reading the first records of a remote stream would delay every start.
+    is_cheap = isinstance(settings.source, FilesSource) and not settings.stages
     for label in filter(None, settings.labels or [settings.label]):
         name, joined = label.column, settings.join and settings.join.labels.get(label.column)
         if label.positive_if or LOSSES[label.loss].of_numbers:
             continue
-        if given.stored is not None:
-            found |= {name: stored[name]} if stored and name in stored else {}
-        elif joined and joined.value in ("occurred", "ignored") and not settings.stages:
+        # A warm start has its own data. If that shows no encoding, it may use either standard one.
+        if name in stored and (open_new is None or stored[name] not in STANDARD):
+            found[name] = stored[name]
+        if open_new is None:
+            continue
+        if joined and joined.value in ("occurred", "ignored") and not settings.stages:
             found[name] = USUAL_ENCODING
         elif is_cheap and not settings.explode and name not in (settings.computed or ()):
-            with suppress(JobFileError):  # a feed's label is optional
-                if records := given.first_records([name]):
+            chunks = first_chunks(open_new, [name], _CHUNKS_PER_FILE)
+            with suppress(JobFileError), closing(chunks):  # a feed's label is optional
+                for number, records in enumerate(islice(chunks, _CHUNKS)):
                     rows = InputRows(records, np.empty(0, np.int64), features.missing)
-                    found |= encodings_of(rows, name)
+                    found |= (own := encodings_of(rows, name))
+                    # Clicks that come first, with some double clicks, look like 1/2 until a 0 follows.
+                    if own.get(name, FROM_ONE if number else "") != FROM_ONE:
+                        break
     reason = "" if {*found.values()} <= {USUAL_ENCODING} else "negative/positive, as first read"
     return Decision(found or None, reason, "label.positive_if")
 

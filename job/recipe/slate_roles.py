@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from contextlib import suppress
+from contextlib import closing, suppress
+from itertools import islice
 from typing import TYPE_CHECKING
 
 import numpy as np
@@ -17,7 +18,7 @@ from trilith.model.slates import slate_keys
 from trilith.model.values import identifiers
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Sequence
+    from collections.abc import Callable, Generator, Iterable, Sequence
 
     import pyarrow as pa
 
@@ -129,15 +130,23 @@ def first_records(
     open_source: Callable[[Sequence[str]], Source], columns: Sequence[str]
 ) -> pa.RecordBatch | None:
     """Return the first records of a source, or None if there are none or they lack a column."""
+    with closing(first_chunks(open_source, columns, 1)) as chunks:
+        return next(chunks, None)
+
+
+def first_chunks(
+    open_source: Callable[[Sequence[str]], Source], columns: Sequence[str], most: int
+) -> Generator[pa.RecordBatch, None, None]:
+    """Yield up to `most` chunks of each partition, until one is unreadable or lacks a column."""
     with suppress(SourceError):
         source = open_source(columns)
         for partition in source.partitions():
             chunks = source.read(partition, 0)
             try:
-                chunk = next(chunks, None)
+                for chunk in islice(chunks, most):
+                    if chunk is not None and chunk.columns.num_rows:
+                        if not {*columns} <= {*chunk.columns.schema.names}:
+                            return
+                        yield chunk.columns
             finally:
                 close_stream(chunks)
-            if chunk is not None and chunk.columns.num_rows:
-                is_whole = all(name in chunk.columns.schema.names for name in columns)
-                return chunk.columns if is_whole else None
-    return None

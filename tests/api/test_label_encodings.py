@@ -162,3 +162,39 @@ def test_a_closed_loop_accepts_the_joiners_0_after_training_on_minus_one(tmp_pat
         1,
         0,
     ]
+
+
+@pytest.mark.parametrize("files", [False, True])
+def test_clicks_that_come_first_with_double_clicks_are_not_1_and_2(files, tmp_path, recwarn):
+    clicks = pa.table({"item": [1] * 9_000, "click": ([1] * 19 + [2]) * 450})
+    views = pa.table({"item": [0] * 9_000, "click": [0] * 9_000})
+    pyarrow.csv.write_csv(clicks, tmp_path / "clicks.csv")
+    pyarrow.csv.write_csv(views, tmp_path / "views.csv")
+    data = str(tmp_path / "*.csv") if files else pa.concat_tables([clicks, views])
+    model = model_of().fit(data, **({} if files else {"shuffle": False}))
+    assert model.metrics["examples"] == 18_000 - 450
+    assert model.predict_one({"item": 1}) > 0.5 > model.predict_one({"item": 0})
+    assert "450 records were skipped" in str(recwarn[0].message)
+
+
+@pytest.mark.parametrize(
+    ("before", "after"), [((0, 1), (-1, 1)), ((-1, 1), (0, 1)), (("n", "y"), (0, 1))]
+)
+def test_a_warm_start_decides_its_own_encoding_and_keeps_it(before, after, tmp_path):
+    model_of().fit(log(*before)).save(tmp_path / "a")
+    model = model_of(init_from={"store": str(tmp_path / "a/store")}).fit(log(*after))
+    assert model.metrics["examples"] == ROWS
+    model.save(tmp_path / "b")
+    with pytest.raises(trilith.RecordsError, match="first records use {}/{}".format(*after)):
+        trilith.load(tmp_path / "b").learn_one({"item": 1}, -1 - after[0])
+
+
+def test_a_sorted_file_has_an_encoding_too(tmp_path):
+    def fitted(*values):
+        file = tmp_path / f"{values[0]}.csv"
+        pyarrow.csv.write_csv(pa.table(log(*values) | {"day": np.arange(ROWS)[::-1]}), file)
+        return model_of(source={"order_by": "day"}).fit(str(file)).predict(log(0, 1)).tolist()
+
+    assert fitted(0, 1) == fitted(-1, 1) == fitted("no", "yes")
+    with pytest.raises(trilith.UnusableDataError, match="first records use"):
+        fitted(-1, 0)
