@@ -94,3 +94,12 @@ def test_a_single_place_explores_the_variants_of_an_item():
         (0, 0.5),
         (1, 0.5),
     }
+
+
+@pytest.mark.parametrize(("attributes", "rows"), [([], 200), (["topic"], 4)])
+def test_a_warm_start_keeps_the_roles_of_the_earlier_bandit(attributes, rows, tmp_path):
+    earlier = trilith.Model(label="click", bandit=BANDIT | {"attributes": attributes})
+    earlier.fit(log(200)).save(tmp_path)
+    start = {"store": str(tmp_path / "store")}
+    model = trilith.Model(label="click", bandit=BANDIT, init_from=start).fit(log(rows))
+    assert model.settings["bandit"].get("attributes", []) == attributes

@@ -86,18 +86,23 @@ class Fitted:
     @classmethod
     def new(cls, opened: TableData | FileData, given: Keys, folder: Path, varies: Keys) -> Fitted:
         """Return an untrained model. The kinds that the `given` keys lack are inferred from the data."""
+        path = (given.get("base") or {}).get("job") or (given.get("init_from") or {}).get("store")
+        earlier: Keys = {}
+        with suppress(TrilithError):  # planning reports it
+            earlier = saved_model.find(url_or_path(path, folder), None).keys if path else {}
+        # A column keeps its role in an earlier bandit, whose weights depend on it.
+        bandit = earlier.get("bandit") or {}
+        for entry in earlier["features"] if bandit else ():
+            is_attribute = entry["name"] in (bandit.get("attributes") or ())
+            varies = {**varies, entry.get("column") or entry["name"]: is_attribute}
         keys = opened.keys_with_kinds(varies)
         # A job's warm start needs a store, but this one is never opened.
         store = {"store": {"url": "memory://unused"}} if keys.get("init_from") else {}
-        earlier = (keys.get("base") or {}).get("job") or (keys.get("init_from") or {}).get("store")
-        if earlier and given.get("pairs", "auto") == "auto":
+        if (pairs := earlier.get("pairs")) and given.get("pairs", "auto") == "auto":
             # If the earlier model's pairs do not suit this one, planning reports the difference.
             with suppress(TrilithError):
-                if pairs := saved_model.find(url_or_path(earlier, folder), None).keys.get("pairs"):
-                    opened.plan(
-                        job_of(with_tables_as_source(keys | {"pairs": pairs}) | store, folder)
-                    )
-                    keys = keys | {"pairs": pairs}
+                opened.plan(job_of(with_tables_as_source(keys | {"pairs": pairs}) | store, folder))
+                keys = keys | {"pairs": pairs}
         plan = opened.plan(job_of(with_tables_as_source(keys) | store, folder))
         if FROM_ONE in plan.examples.encodings.values():
             warn("the label 2 is read as positive, and 1 as negative; to choose, pass positive_if")
