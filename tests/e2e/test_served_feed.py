@@ -144,6 +144,20 @@ def test_the_unedited_job_learns_from_clicks_and_resumes(tmp_path):
         until(lambda: late["items"][-1] not in site.everything("bob"), "the late click counts")
 
 
+def test_feedback_with_the_value_0_is_no_click(tmp_path, caplog):
+    job = init_from_items(tmp_path, "--window", "2m")
+    with served(job) as (site, page):
+        site.wait_for_items(len(ITEMS))
+        slate = site.slate("ada", 4)
+        for item, value in zip(slate["items"], [{"value": 0}, {}, {"value": None}], strict=False):
+            site.post("/v1/feedback", {"request_id": slate["request_id"], "item": item, **value})
+        close_windows([site], page, 1)
+        assert slate["items"][0] in site.everything("ada")
+    labels = {example["item"]: example["click"] for example in examples(job)}
+    assert [labels[item] for item in slate["items"]] == [0, 1, 1, 0]
+    assert caplog.text.count("value of 0 or less") == 1
+
+
 def test_a_client_of_the_released_recommender_keeps_working(tmp_path):
     # Each user views an item and then buys the next one.
     lines = [
