@@ -197,3 +197,11 @@ def test_crosses_and_heads_inherit_expiry_and_admission(tmp_path):
 def test_settings_that_cannot_apply_are_rejected(keys, message, tmp_path):
     with pytest.raises(JobFileError, match=message):
         job_of(job_keys(**keys), tmp_path)
+
+
+def test_the_first_batch_does_not_dominate_the_progressive_loss():
+    rng = np.random.default_rng(0)
+    item = rng.integers(3, size=1_000)
+    log = {"item": item, "click": rng.random(1_000) < np.where(item, 0.01, 0.15)}
+    metrics = trilith.Model(label="click", bandit=BANDIT).fit(log).metrics
+    assert metrics["normalized_entropy"] < 1

@@ -39,14 +39,19 @@ class Sizes(NamedTuple):
 
 
 class Growth(NamedTuple):
-    """A batch size that doubles after 2 ** `after` records, and again whenever their number has doubled."""
+    """A batch size that doubles after 2 ** `after` records, and again whenever their number has doubled.
+
+    first: If set, the size of the first batch. No later batch then has more records than precede it.
+    """
 
     after: int
     most_doublings: int
+    first: int | None = None
 
     def size_at(self, batch_size: int, place: int) -> int:
         """Return the size of the batch that begins after `place` records."""
-        return batch_size << min((place >> self.after).bit_length(), self.most_doublings)
+        size = batch_size << min((place >> self.after).bit_length(), self.most_doublings)
+        return size if self.first is None else min(size, max(place, self.first))
 
 
 def batches_at_once(batch_size: int) -> int:
