@@ -1,4 +1,4 @@
-"""Sample weights, read from a column and scaled so that only their ratios matter (ADR 0109)."""
+"""Sample weights, read from a column, told apart from counts, and scaled to a stable unit (ADR 0109)."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from trilith.ps.optimizers import RunningMean
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
-    from trilith.base.arrays import F32
+    from trilith.base.arrays import F32, F64
     from trilith.model.batch import Batch
     from trilith.model.features.rows import InputRows
     from trilith.model.loss import Loss
@@ -31,13 +31,20 @@ _OUTLIER = 16
 _HEAVIEST = 16
 # Metrics sum in fixed point, which suits common weights in this range.
 _FOR_METRICS = 2.0**-4, 2.0**14
+# Features have as many positive as negative rows in an aggregated log. Independent rows score above 0.5.
+_MOST_IMBALANCE = 0.35
+_GUESSED = "the weights are integers, so a row trains as that many examples; set weight.counts to true or false"
+_APART = (
+    "the weights look like counts, but rows with equal features are far apart, so only the ratios are used; "
+    "sort the rows by their features and train without shuffling, or set weight.counts: false"
+)
 
 
 @section
 class WeightSpec:
-    """The weight of each example in training and in metrics. Only the ratios of weights matter.
+    """The weight of each example in training and in metrics.
 
-    Use weights to correct for a log with downsampled negatives, or to express the value of an example.
+    Use weights for the counts of an aggregated log, to correct for sampling, or to express an example's value.
     """
 
     schema_name = "WeightSection"
@@ -47,6 +54,36 @@ class WeightSpec:
         "Records without a weight are quarantined.",
         "importance",
     )
+    counts: bool | None = key(
+        "Whether a weight of n stands for n examples, as in an aggregated log. If false, only the ratios of "
+        "weights matter. null: inferred from the data (docs/reference/input-data.md#counts).",
+        True,
+        default=None,
+    )
+
+    def counts_of(self, batch: Batch) -> tuple[F64 | None, str | None]:
+        """Return the number of examples that each row stands for, or None for relative weights, and any warning."""
+        weights, first = (
+            np.asarray(batch.weights, np.float64),
+            np.atleast_2d(np.asarray(batch.labels).T)[0],
+        )
+        if self.counts is not None or not (used := (weights > 0) & ~np.isnan(first)).any():
+            return weights if self.counts and batch.size else None, None
+        labels, given = first[used], weights[used]
+        signs = np.where(labels == 0, -1, 1)
+        # Class weights and sampling rates have few values.
+        if len(np.unique(given * signs)) - len(np.unique(signs)) < np.clip(len(given) // 4, 1, 6):
+            return None, None
+        are_integers = given.min() < 2**24 and not (given % 1).any()
+        if not np.isin(labels, (0, 1)).all():
+            return (weights, _GUESSED) if are_integers else (None, None)
+        cells = np.unique(np.asarray(batch.hashes)[used], return_inverse=True)[1]
+        rarer = cells[signs * (signs.sum() + 0.5) < 0]
+        imbalance = (np.bincount(cells, signs) ** 2 / np.bincount(cells))[rarer]
+        evidence = np.log1p(np.bincount(cells, given) / given.min())[rarer]
+        if imbalance @ evidence < _MOST_IMBALANCE * evidence.sum():
+            return weights / (1 if are_integers else given.min()), None
+        return None, _APART if are_integers and given.max() > 100 * given.min() else None
 
     def extract(self, rows: InputRows) -> F32:
         """Return the weights as float32[n]. Rows without a valid weight are rejected and get 0.

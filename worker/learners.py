@@ -55,6 +55,8 @@ class Outcome(NamedTuple):
     @classmethod
     def of(cls, prepared: Prepared, learned: BatchResult) -> Outcome:
         """Return the outcome with the batch's example weights in the unit of the metrics."""
+        if prepared.counts is not None:
+            return cls(prepared.fresh, learned.of_first(len(prepared.counts)))
         batch, unit = prepared.batch, learned.metrics_unit
         if unit != 1 and batch.weights is not None:
             weights = batch.weights.clip(max=min(unit, 1) * 1e38)  # avoid overflow

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING, Any
@@ -20,13 +21,16 @@ from trilith.ingest.sources.passes import (
     skips_in_pass,
 )
 from trilith.ingest.sources.staged import source_of
-from trilith.ingest.stream.events import DEFAULT_CHUNK_ROWS, only_counted, recognise
+from trilith.ingest.stream.events import DEFAULT_CHUNK_ROWS, LiveSource, only_counted, recognise
 from trilith.job.plan import source_columns
 from trilith.job.recipe.delay import waiting_folder
 from trilith.job.recipe.training_mode import batch_sizes
 from trilith.model.assemble import concatenated
+from trilith.model.event_time import OffsetClock
+from trilith.model.pipeline import Pipeline
 from trilith.ps.stream import oldest
 from trilith.worker.stream.batching import Sizes, batches_at_once
+from trilith.worker.stream.counts import Counting
 from trilith.worker.stream.delayed import DelayedReader
 from trilith.worker.stream.determinism import watched
 from trilith.worker.stream.preparation import prepare
@@ -86,6 +90,8 @@ def open_stream(
         )
         if plan.examples.features.computed:
             prepared = watched(prepared, plan.examples.features)
+        if plan.examples.weight is not None and plan.examples.weight.counts is not False:
+            prepared = _counting(plan, clock, skips, partitions).applied_to(prepared)
         if plan.train.replay is not None:
             earlier = partial(_examples, plan, clock, skips)
             prepared = with_replays(prepared, plan.train.replay, earlier)
@@ -243,16 +249,42 @@ def _splits_freely(plan: Plan, stage: Stage | None) -> bool:
     )
 
 
-def _examples(plan: Plan, clock: Clock, skips: Skips, span: Span) -> Batch:
-    """Read the examples in a range of stream offsets again, for replay. Raises SourceError."""
+def _counting(plan: Plan, clock: Clock, skips: Skips, partitions: Sequence[str]) -> Counting:
+    """Return the repeats of a job with weights. A source that can be live has no second reader."""
+    examples, model = plan.examples, Pipeline.of(plan.make_model())
+    assert examples.weight is not None  # noqa: S101  # the caller checks it
+    source, stage = source_of(plan.source, partitions)
+    is_bandit = hasattr(model.core, "uncertainty")  # it filters each batch by example
+    is_stepwise = plan.train.grain != "example" and not is_bandit
+    is_finite, is_fake = not isinstance(source, LiveSource), model.loss.name.startswith("fake")
+    others = examples.explode, examples.sampling, examples.update_rule, plan.train.replay
+    is_possible = _splits_freely(plan, stage) and not (any(others) or plan.train.unique or is_fake)
+    is_possible &= is_finite or not (is_stepwise or model.is_layered)
+
+    def read(span: Span) -> list[Prepared]:
+        found: list[Prepared] = []
+        with suppress(SourceError):  # the stream's own reader raises it at that offset
+            found.extend(_read_again(plan, clock, skips, span))
+        return found
+
+    is_timed, reads = not isinstance(examples.event_time, OffsetClock), is_finite and is_possible
+    return Counting(examples.weight, read if reads else None, is_timed, is_stepwise, is_possible)
+
+
+def _read_again(plan: Plan, clock: Clock, skips: Skips, span: Span) -> Iterator[Prepared]:
+    """Yield the batches of a range of stream offsets, which are also their places. Raises SourceError."""
     number = pass_of(span.partition)
     source, _ = source_of(plan.source, [name_in_source(span.partition)])
     # Do not wait for records that have been deleted.
     stream = _reader(
         plan, source, number, lambda _: DEFAULT_CHUNK_ROWS, lambda: True, keeps_slates=False
     ).read([span.partition], [{span.partition: span.begin}], place=span.begin, stop=span.end)
-    skipped = drop_skipped(stream, skips_in_pass(skips, number))
-    batches = [each.batch for each in prepare(skipped, plan.examples, clock)]
+    yield from prepare(drop_skipped(stream, skips_in_pass(skips, number)), plan.examples, clock)
+
+
+def _examples(plan: Plan, clock: Clock, skips: Skips, span: Span) -> Batch:
+    """Read the examples in a range of stream offsets again, for replay. Raises SourceError."""
+    batches = [each.batch for each in _read_again(plan, clock, skips, span)]
     if not batches:
         raise SourceError(span.partition, span.begin, "the source no longer holds these records")
     return concatenated(batches)

@@ -325,7 +325,7 @@ IGNORED = {
     "short DataFrame": {"train.replay": "replay begins after about 4,000 rows of each table"},
     "Model.learn_one": {
         "label delay": "learn_one trains at once, so the metrics are unreliable; pass a table to partial_fit",
-        "train.replay, train.passes > 1, train.max_examples, "
+        "train.replay, train.passes > 1, train.max_examples, weight.counts, "
         "train.batch_size > 1": "learn_one trains once on every record; use fit or partial_fit",
         "train.quarantine, train.max_unusable": "learn_one raises RecordsError for an invalid record",
     },

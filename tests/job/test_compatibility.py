@@ -88,6 +88,7 @@ train.metrics.impression: user
 train.quarantine: invalid.txt
 train.replay: 0.2
 weight: {column: z}
+weight.counts: true
 """)
 # The changes to the plain job that make any other term true.
 EXAMPLES = yaml.safe_load("""

@@ -37,7 +37,7 @@ if TYPE_CHECKING:
 
     import pyarrow as pa
 
-    from trilith.base.arrays import F64, I64, U64, Bool
+    from trilith.base.arrays import F32, F64, I64, U64, Bool
     from trilith.base.clock import Clock
     from trilith.model.assemble import BadRow, ExampleSpec
     from trilith.model.batch import Batch, IdTexts, Lookup
@@ -118,7 +118,8 @@ class Prepared:
     updates: The batch's catalog updates, if it has any. Their attributes are in `seen`.
     arrivals: Set in a replay with delayed labels. `batch` then has the labeled examples, and `seen` has all.
     raw: In a closed loop, the records as they were read, before any were rejected or sampled.
-    notes: Warnings about how the labels were read.
+    notes: Warnings about how the labels and weights were read.
+    counts: The weights of the records in metrics, if `batch` divides them among repeats (worker.stream.counts).
     """
 
     records: MicroBatch
@@ -133,6 +134,7 @@ class Prepared:
     arrivals: Arrivals | None = None
     raw: MicroBatch | None = None
     notes: Collection[str] = ()
+    counts: F32 | None = None
 
     def with_lookups(self, lookups: Mapping[str, Lookup]) -> Prepared:
         return replace(self, lookups=lookups)
@@ -157,10 +159,11 @@ class Prepared:
     @property
     def fresh(self) -> Prepared:
         """A view of the batch without its replayed examples."""
-        if not self.replayed:
+        if not self.replayed and self.counts is None:
             return self
-        own = slice(0, self.batch.size - self.replayed)
-        return replace(self, batch=self.batch.part(own, self.batch.spans), replayed=0)
+        own = self.batch.part(slice(0, self.batch.size - self.replayed), self.batch.spans)
+        own = own if self.counts is None else replace(own, weights=self.counts)
+        return replace(self, batch=own, replayed=0, counts=None)
 
     def without(self, rows: I64, reason: str) -> tuple[Prepared, I64]:
         """Reject the records of `rows`. Return the batch without them, and the indices of the rows kept."""

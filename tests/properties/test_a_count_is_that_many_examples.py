@@ -1,0 +1,195 @@
+"""Aggregating equal rows into weights keeps a model's predictions, and other weights stay relative."""
+
+import warnings
+
+import numpy as np
+import pyarrow as pa
+import pyarrow.parquet as pq
+import pytest
+
+import trilith
+from tests.e2e.jobs import TORCH
+from tests.more import more
+from trilith.api.model_keys import job_of
+from trilith.base.clock import ManualClock
+from trilith.ingest.sources.memory import MemorySource
+from trilith.job.opening.stream import open_stream
+from trilith.job.planner import resolve
+from trilith.model.assemble import concatenated
+from trilith.worker.stream import counts as repeats
+
+pytestmark = pytest.mark.system
+
+# The mean distances from the true rates, and from a model of the single events, whose last steps are noisier.
+TOLERANCE, TOLERANCE_OF_EVENTS = 0.032, 0.1
+IDS = {"ad": "categorical", "site": "categorical"}
+AD, SITE = np.divmod(np.arange(144), 9)
+CELLS = pa.table({"ad": AD, "site": SITE})
+BANDIT = {"bandit": {"item": "ad", "context_size": 16}}
+
+
+def aggregated(shown, bias=-0.5):
+    """Return the true rates, and a log with a row for each pair and outcome, which is sorted by the outcome."""
+    rng = np.random.default_rng(64)
+    rates = 1 / (1 + np.exp(-bias - rng.normal(0, 0.7, 16)[AD] - rng.normal(0, 0.5, 9)[SITE]))
+    shown = np.exp(rng.uniform(*np.log(shown), len(AD))).astype(int)
+    clicks = rng.binomial(shown, rates)
+    log = pa.concat_tables([CELLS, CELLS]).append_column("y", [np.repeat([1, 0], len(AD))])
+    return rates, log.append_column("n", [np.append(clicks, shown - clicks)])
+
+
+def fitted(log, weight="n", shuffle=True, **keys):
+    with warnings.catch_warnings(record=True) as caught:
+        warnings.simplefilter("always")
+        keys = {"label": "y", "features": IDS, **keys} | ({"weight": weight} if weight else {})
+        model = trilith.Model(**keys).fit(log, shuffle=shuffle)
+    return model, " ".join(str(warning.message) for warning in caught)
+
+
+def error_of(model, rates):
+    return np.median(abs(model.predict(CELLS) / rates - 1))
+
+
+@pytest.mark.parametrize(
+    "keys",
+    [
+        {},
+        {"kind": "logistic"},
+        {"kind": "fm", "shards": 2},
+        {"kind": "fm", "loss": "squared"},
+        {"kind": "deepfm"},
+        {"kind": "dcn"},
+        BANDIT,
+        *more(
+            [
+                {"kind": "fm", "calibration": {}},
+                {"kind": "fm", "grain": "batch"},
+                {"kind": "fm", "loss": "poisson"},
+                {"kind": "deepfm", "label": ["y", "z"]},
+                {"model": TORCH},
+            ]
+        ),
+    ],
+    ids=str,
+)
+def test_aggregating_equal_rows_keeps_the_predictions_and_the_click_rate(keys):
+    rates, log = aggregated((30, 150))
+    log = log.append_column("z", log["y"])
+    whole = log.take(np.arange(len(log)).repeat(log["n"].to_numpy()))
+    (plain, _), (counted, warned) = fitted(whole, None, **keys), fitted(log, **keys)
+    found = counted.predict(CELLS)
+    assert abs(found.T - rates).mean() < TOLERANCE
+    assert abs(found - plain.predict(CELLS)).mean() < TOLERANCE_OF_EVENTS
+    assert counted.metrics["examples"] == len(log)
+    mean = "mean_label" if "loss" in keys else "click_rate"
+    assert counted.metrics[mean] == pytest.approx(plain.metrics[mean])
+    assert not warned
+
+
+@pytest.mark.parametrize(
+    ("shown", "unit", "shuffle"), [((1, 1e7), 1, False), ((2e3, 5e4), 1e-9, True)]
+)
+def test_large_counts_give_precise_rates_in_any_order_and_unit(shown, unit, shuffle):
+    rates, log = aggregated(shown, bias=-3.5)
+    log = log.set_column(3, "n", [log["n"].to_numpy() * unit])
+    assert error_of(fitted(log, shuffle=shuffle)[0], rates) < 0.04
+
+
+def test_a_bandit_learns_from_four_rows_and_a_model_that_cannot_warns():
+    log = {"ad": [0, 0, 1, 1], "site": [0] * 4, "y": [1, 0, 1, 0], "n": [1000, 9000, 5000, 5000]}
+    assert fitted(log, **BANDIT)[0].predict(log)[::2] == pytest.approx([0.1, 0.5], abs=0.02)
+    assert "so few rows" in fitted(log, kind="dcn")[1]
+    assert "uses only their ratios" in fitted(log, pairs="auto")[1]
+
+
+def test_rates_are_learned_from_their_impressions_and_never_leak_into_the_metrics():
+    rates, log = aggregated((2e3, 5e4))
+    clicks, others = log["n"].to_numpy().reshape(2, -1)
+    means = CELLS.append_column("n", [clicks + others])
+    model, warned = fitted(means.append_column("y", [clicks / (clicks + others)]), loss="squared")
+    assert error_of(model, rates) < 0.04
+    assert "weight.counts" in warned
+    rng = np.random.default_rng(1)
+    noise = {"ad": np.arange(200), "site": [0] * 200, "n": rng.integers(1, 50, 200)}
+    metrics = fitted(noise | {"y": rng.normal(size=200)}, loss="squared")[0].metrics
+    assert metrics["rmse"] > 0.99 * metrics["rmse_of_guessing"]
+
+
+@pytest.mark.parametrize("ads", [3, 60, 3_000])
+@pytest.mark.parametrize("kind", ["classes", "propensities", "values"])
+def test_the_weights_of_single_events_stay_relative(ads, kind):
+    rng = np.random.default_rng(1)
+    y = rng.random(1_000) < 0.2
+    weights = {
+        "classes": np.where(y, 20, 1),
+        "propensities": 1 / rng.uniform(0.01, 1, 1_000),
+        "values": rng.integers(1, 1_000, 1_000),
+    }
+    log = {"ad": rng.integers(ads, size=1_000), "site": rng.integers(9, size=1_000), "y": y}
+    log["n"] = weights[kind]
+    inferred, relative = fitted(log)[0], fitted(log, {"column": "n", "counts": False})[0]
+    np.testing.assert_array_equal(inferred.predict(CELLS), relative.predict(CELLS))
+
+
+def test_declared_counts_need_no_evidence():
+    log = {"ad": [0, 1], "site": [0, 0], "y": [1, 0], "n": [100, 100]}
+    high, low = fitted(log, {"column": "n", "counts": True})[0].predict(log)
+    assert low < 0.05 < 0.95 < high
+
+
+def test_a_source_without_a_second_reader_has_its_repeats_in_each_batch(monkeypatch):
+    monkeypatch.setattr("trilith.job.opening.stream.LiveSource", MemorySource)
+    rates, log = aggregated((2e3, 5e4), bias=-3.5)
+    model, _ = fitted(log)
+    assert error_of(model, rates) < 0.04
+    assert model.metrics["normalized_entropy"] < 1.5
+
+
+def job_keys(folder, **keys):
+    return {
+        "job": "counts",
+        "source": {"format": "parquet", "path": str(folder)},
+        "label": {"column": "y"},
+        "weight": {"column": "n"},
+        "features": [{"name": name, "kind": kind} for name, kind in IDS.items()],
+        "model": {"kind": "fm"},
+        **keys,
+    }
+
+
+def daily(log, day):
+    by_features = log.sort_by([("ad", "ascending"), ("site", "ascending")])
+    return by_features.append_column("at", [[1_700_000_000 + 86_400 * day] * len(log)])
+
+
+def test_a_restart_trains_on_every_example_once_and_on_none_before_its_day(tmp_path, monkeypatch):
+    monkeypatch.setattr(repeats, "_BLOCK", 400)
+    _, log = aggregated((5, 100))
+    flipped = log.set_column(0, "ad", [log["ad"].to_numpy() + 100])
+    pq.write_table(pa.concat_tables([daily(log, 0), daily(flipped, 1)]), tmp_path / "log.parquet")
+    plan = resolve(job_of(job_keys(tmp_path, event_time={"column": "at", "unit": "s"}), tmp_path))
+    [name] = plan.source.partitions()
+
+    def trained(begin, end):
+        until = {name: end}
+        [(_, stream)] = open_stream(plan, ManualClock(0), [name], [{name: begin}], {}, until=until)
+        return concatenated([prepared.batch for prepared in stream])
+
+    def examples(batch):
+        ids = [column.fids for column in batch.columns.values()]
+        return sorted(zip(*ids, batch.labels, batch.weights, strict=True))
+
+    whole = trained(0, 576)
+    assert whole.weights.sum() == pytest.approx(2 * log["n"].to_numpy().sum())
+    assert examples(concatenated([trained(0, 333), trained(333, 576)])) == examples(whole)
+    assert len(set(trained(0, 288).columns["ad"].fids)) == 16
+
+
+def test_several_workers_learn_the_rates(tmp_path):
+    rates, log = aggregated((300, 600))
+    for part in range(3):
+        pq.write_table(daily(log, 0)[96 * part : 96 * part + 96], tmp_path / f"{part}.parquet")
+    train = {"workers": 3, "active_workers": "all", "shards": 2}
+    job = trilith.Job(job_keys(tmp_path, train=train, event_time={"column": "at", "unit": "s"}))
+    job.train()
+    assert error_of(job.model, rates) < 0.08

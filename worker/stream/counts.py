@@ -1,0 +1,159 @@
+"""Train on rows whose weights are counts as on that many examples, by interleaving repeats (ADR 0109)."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field, replace
+from typing import TYPE_CHECKING
+
+import numpy as np
+
+from trilith.ingest.stream.events import close_stream
+from trilith.ingest.stream.hashing import uniform
+from trilith.model.assemble import concatenated, select
+from trilith.ps.stream import Span
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterable, Iterator
+
+    from trilith.base.arrays import F32, I64, U64
+    from trilith.model.batch import Batch
+    from trilith.model.sample_weights import WeightSpec
+    from trilith.worker.stream.preparation import Prepared
+
+    # The offsets of a block's rows, their counts and own weights (float32[2, n]), and the rows with the weights
+    # of their repeats. Then the row and the ascending offset of each repeat.
+    Schedule = tuple[I64, F32, Batch, I64, I64]
+
+# The records of a block, which is also its budget of repeats, and the bounds of the limit for one row.
+_BLOCK, _FEWEST, _MOST = 1 << 18, 8, 512
+# A larger multiple of the median count tells no more about its features, and would silence the other rows.
+_HEAVIEST = 32
+# Repeats that follow their row end at most this many offsets after its period.
+_TAIL = 4096
+# A stream whose first so many rows hold no counts is not examined further.
+_DECISIVE = 1024
+# A model that takes one step per batch needs this many rows, because each batch needs an offset.
+_FEWEST_STEPS = 256
+_IMPOSSIBLE = (
+    "the weights are counts, but this job uses only their ratios (docs/reference/input-data.md#counts); "
+    "train on one row per example, or set weight.counts: false"
+)
+_TOO_FEW = (
+    "the weights are counts, but so few rows give this model few updates; use the model kind fm"
+)
+
+
+@dataclass
+class Counting:
+    """The repeats of one stream. They depend only on a block of a partition, so a restart loses none.
+
+    read: Returns the batches of a span. If None, the rows of a partition in each batch are a block.
+    is_stepwise: Whether the model takes one step per batch. is_possible: Whether the job allows repeats.
+    """
+
+    weight: WeightSpec
+    read: Callable[[Span], list[Prepared]] | None
+    is_timed: bool
+    is_stepwise: bool
+    is_possible: bool
+    _blocks: dict[Span, Schedule | None] = field(default_factory=dict)
+    _notes: set[str] = field(default_factory=set)
+    _plain_rows: float = 0
+
+    def applied_to(self, stream: Iterable[Prepared]) -> Iterator[Prepared]:
+        """Yield the batches with their repeats (Prepared.replayed), split so that they keep about their size."""
+        try:
+            for prepared in stream:
+                whole = prepared if self._plain_rows >= _DECISIVE else self._repeated(prepared)
+                if whole.replayed and self.read and not (whole.retimed or whole.raw):
+                    size = max(prepared.batch.size**2 // whole.batch.size, 1)
+                    yield from map(self._repeated, prepared.split_every(size))
+                else:
+                    yield whole
+                for span in prepared.batch.spans if self._blocks else ():
+                    for block in _blocks_of(span):
+                        if (found := self._blocks.get(block)) and found[0][-1] < span.end:
+                            del self._blocks[block]
+        finally:
+            close_stream(stream)
+
+    def _repeated(self, prepared: Prepared) -> Prepared:
+        batch, records, more = prepared.batch, prepared.records, []
+        origins, offsets = records.sources()[0], records.offsets_of(records.places - records.begin)
+        weights = np.array([batch.weights] * 2)
+        for span in batch.spans:
+            own = np.flatnonzero(origins == records.partitions.index(span.partition))
+            found = [] if self.read else [self._schedule(select(batch, own), offsets[own])]
+            for known, values, rows, order, at in filter(None, found or self._read(span)):
+                part = slice(*known.searchsorted([span.begin, span.end]))
+                _, here, there = np.intersect1d(offsets[own], known[part], return_indices=True)
+                weights[:, own[here]] = values[:, part][:, there]
+                more.append(select(rows, order[slice(*at.searchsorted([span.begin, span.end]))]))
+                more[-1].event_ts_us[:] = batch.event_ts_us.max(initial=0)
+        prepared = replace(prepared, notes={*prepared.notes, *self._notes})
+        if not more:
+            return prepared
+        both = concatenated([replace(batch, weights=weights[1]), *more])
+        if _are_binary(both):  # aggregated outcomes repeat regularly, but are no copies
+            both = replace(both, hashes=None)
+        return replace(prepared, batch=both, replayed=both.size - batch.size, counts=weights[0])
+
+    def _read(self, span: Span) -> Iterator[Schedule | None]:
+        for block in _blocks_of(span):
+            if block not in self._blocks and self.read and (parts := self.read(block)):
+                offsets = np.concatenate([part.records.places for part in parts])
+                batch = concatenated([part.batch for part in parts])
+                self._blocks[block] = self._schedule(batch, offsets)
+            yield self._blocks.setdefault(block, None)
+
+    def _schedule(self, batch: Batch, offsets: I64) -> Schedule | None:
+        """Return the repeats of a block's rows, or None if their weights are not used as counts."""
+        counts, note = self.weight.counts_of(batch)
+        if counts is not None and not self.is_possible:
+            counts, note = None, _IMPOSSIBLE
+        elif counts is not None and self.is_stepwise and batch.size + offsets[0] < _FEWEST_STEPS:
+            note = _TOO_FEW
+        self._notes.update(filter(None, [note]))
+        self._plain_rows += batch.size if counts is None else -np.inf
+        if counts is None or batch.hashes is None:
+            return None
+        most = np.clip(_BLOCK // batch.size, _FEWEST, _MOST)
+        # In an unsplit batch, all rows train before the repeats, so they must have the right proportions.
+        first = np.minimum(counts, 1) if self.read else counts / most
+        repeats = np.minimum(np.ceil(counts - first), most).astype(int)
+        cells, _, complete = _groups(batch.hashes, offsets)
+        totals = np.bincount(cells, counts)
+        shares = 1 / np.maximum(totals / (_HEAVIEST * max(most, np.median(totals))), 1)[cells]
+        _, begins, ends = _groups(batch.event_ts_us * self.is_timed, offsets)
+        if has_tail := not _are_binary(batch):
+            # A mean label would leak into the prediction of its own row, so its repeats follow that row.
+            ends = np.minimum(ends + np.minimum(ends + 1 - begins, _TAIL), complete + 2 * _TAIL)
+            begins = complete
+        rows = np.arange(batch.size).repeat(repeats)
+        steps = np.arange(len(rows)) - (repeats.cumsum() - repeats)[rows]
+        phases = (steps + uniform(offsets.view(np.uint64)[rows], steps)) / repeats[rows]
+        at = begins[rows] + (ends + 1 - begins)[rows] * phases
+        order = at.argsort(kind="stable")
+        if has_tail and self.is_stepwise:  # one step on the whole tail would overshoot
+            order = order[at[order] < offsets[-1] + 1]
+        each = shares * np.array([first, (counts - first) / np.maximum(repeats, 1)])
+        values, weights = np.array([counts, each[0]], np.float32), each[1].astype(np.float32)
+        last = np.minimum(at[order].astype(int), offsets[-1])
+        return offsets, values, replace(batch, weights=weights), rows[order], last
+
+
+def _are_binary(batch: Batch) -> bool:
+    return bool(np.isin(np.nan_to_num(np.asarray(batch.labels)), (0, 1)).all())
+
+
+def _blocks_of(span: Span) -> list[Span]:
+    begins = range(span.begin // _BLOCK * _BLOCK, span.end, _BLOCK)
+    return [Span(span.partition, begin, begin + _BLOCK) for begin in begins]
+
+
+def _groups(keys: U64 | I64, offsets: I64) -> tuple[I64, I64, I64]:
+    """Number the groups of rows with equal keys. Return each row's group, and its first and last offset."""
+    _, first, groups = np.unique(keys, return_index=True, return_inverse=True)
+    last = np.zeros(len(first), np.int64)
+    np.maximum.at(last, groups, offsets)
+    return groups, offsets[first][groups], last[groups]
