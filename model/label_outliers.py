@@ -38,7 +38,7 @@ _WIDTHS = 2
 _CHANCE = 1e-3
 # Long tails have nearer outliers. One beyond this many widths of all other labels is an error, and is skipped.
 _GROSS = 10
-# The label statistics restart if an outlier arrived before there were this many labels.
+# The label statistics restart if they include a gross outlier, or any outlier among fewer labels than this.
 _YOUNG = 32
 
 
@@ -93,11 +93,15 @@ def limit_outliers(
         is_used = ~np.isnan(own) if batch.weights is None else ~np.isnan(own) & (batch.weights > 0)
         if not is_used.any():
             continue
-        new = _extremes(own[is_used])
-        low, high = _limits(_extremes(*map(_stored, stored), new))
+        # Extra passes must not make an outlier look common.
+        is_new = is_used if batch.repeats is None else is_used & ~batch.repeats
+        old, new = _extremes(*map(_stored, stored)), _extremes(own[is_new])
+        if not len(extremes := _extremes(old, new)):
+            continue
+        low, high = _limits(extremes)
         margin = _GROSS * (high - low)
         is_gross = is_used & ((own < low - margin) | (own > high + margin))
-        outliers = own[is_gross]
+        outliers = own[is_gross & is_new]
         before = int(stored[0, _LIMITED])
         if len(outliers) and (not before or len(str(before + len(outliers))) > len(str(before))):
             logger.warning(
@@ -105,27 +109,41 @@ def limit_outliers(
                 "it (%d so far); check the label column",
                 *(outliers[0], low, high, before + len(outliers)),
             )
-        sample = np.append((is_used.sum(), len(outliers)), new)
+        sample = np.append((is_new.sum(), len(outliers)), new)
         updates[extremes_name(label)] = sample.astype(np.float32)[None]
-        if max(stored[:, SEEN].sum(), dense[loss.variable][..., 0].max()) < _YOUNG:
-            accepted = without_outliers(_stored(stored[0]))
-            if ((accepted < low) | (accepted > high)).any():
-                restart = np.zeros((2, dense[loss.variable].size), np.float32)
+        # A model on top of a base model has no label statistics.
+        seen, known = stored[:, SEEN].sum(), dense.get(loss.variable)
+        if known is not None and len(old) and (old[0] < low or old[-1] > high):
+            margin *= max(seen, known[..., 0].max()) >= _YOUNG
+            least, most = _limits(old)
+            if least < low - margin or most > high + margin:
+                restart = np.zeros((2, known.size), np.float32)
+                if not label:
+                    restart[0] = _statistics(loss, extremes.clip(low, high), seen + sample[SEEN])
                 updates[loss.variable + WITH_STATE] = restart
         batch = replace(batch, labels=labels)
         own.clip(low, high, out=own)
         if label:
             own[is_gross] = np.nan
-        elif len(outliers):
+        elif is_gross.any():
             weights = np.where(is_gross, 0, 1 if batch.weights is None else batch.weights)
             batch = replace(batch, weights=weights.astype(np.float32))
     return batch, updates
 
 
 def without_outliers(labels: F32) -> F32:
-    """Return the labels that are not NaN, limited by their own extremes."""
-    labels = labels[~np.isnan(labels)]
-    return labels.clip(*_limits(_extremes(labels))) if len(labels) else labels
+    """Return the labels, limited by their own extremes. NaN stays as it is."""
+    given = labels[~np.isnan(labels)]
+    return labels.clip(*_limits(_extremes(given))) if len(given) else labels
+
+
+def _statistics(loss: Loss, extremes: F32, count: float) -> F32:
+    """Return the statistics of `count` labels. An outlier stays hidden only while most labels equal the median."""
+    weights = np.ones_like(extremes)
+    weights[len(weights) // 2] += count - len(weights)
+    first = loss.observed(extremes, weights, extremes, np.zeros(3, np.float32))
+    logits = np.full_like(extremes, loss.base_logit(first.item(1)))
+    return loss.observed(extremes, weights, logits, first)
 
 
 def _stored(row: F32) -> F32:

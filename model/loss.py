@@ -187,12 +187,12 @@ class NumericLoss(Loss):
         raise NotImplementedError
 
     def known_for(self, labels: F32, known: F32 | None) -> F32:
-        """Return the label statistics, or those of a batch's labels if it has more than were seen before."""
-        if len(labels) and (known is None or known[0] < len(labels)):
-            return np.array(
-                [len(labels), labels.mean(dtype=float), labels.var(dtype=float)], np.float32
-            )
-        return np.zeros(3, np.float32) if known is None else known
+        """Return the label statistics after adding a batch's labels. The spread is valid for squared loss."""
+        count, mean, spread = (0.0, 0.0, 0.0) if known is None else known.tolist()
+        total, distances = count + len(labels) or 1.0, labels - np.float64(mean)
+        shift = distances.sum() / total
+        spread = (count * (spread + shift**2) + np.square(distances - shift).sum()) / total
+        return np.array([total, mean + shift, spread], np.float32)
 
 
 class _LossOfAmounts(NumericLoss):

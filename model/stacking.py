@@ -38,8 +38,6 @@ STACKING = "stacking"
 _MOST_LINEAR = 384
 # The number of stumps per linear term, and its bounds.
 _PER_TERM, _FEWEST_STUMPS, _MOST_STUMPS = 4 / 3, 32, 128
-# Bounds a numeric label relative to the earlier ones, which may all have been nearly equal.
-_LARGEST_LABEL = np.float32(1e5)
 
 
 @dataclass(frozen=True)
@@ -212,13 +210,16 @@ class NumericStackingStage(StackingStage):
 
     def update(self, logits: F32, batch: Batch, dense: Mapping[str, F32]) -> Mapping[str, F32]:
         assert batch.labels is not None  # noqa: S101  # training batches have labels
+        # Statistics that include the batch bound its relative labels, even if all earlier labels were equal.
         known = self._loss.known_for(batch.labels, dense[self._loss.variable])
         scores, labels = self._scores(logits, known), self._loss.relative(batch.labels, known)
         scores[logits == 0] = 0  # before its first label, a model predicts 0 and not the mean
         # A sample's logit is bounded. Keep its error, which a model that extrapolates well does not have.
         excess = scores - scores.clip(-terms.LARGEST_LOGIT, terms.LARGEST_LOGIT)
-        labels = labels - excess if self._link == "identity" else labels
-        labels = labels.clip(-_LARGEST_LABEL, _LARGEST_LABEL)
+        if self._link == "identity":
+            labels -= excess
+        elif not known[1]:  # all labels so far are 0, so each equals the mean
+            labels += 1
         return super().update(scores, replace(batch, labels=labels), dense)
 
     def graph(self, logits: Value, given: GraphInputs) -> Value:

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 import numpy as np
 
 from trilith.model.features.enricher import Enrichment, Examples
+from trilith.model.label_outliers import without_outliers
 from trilith.model.lookup import LookupBuilder
 from trilith.model.models.recommender import Recommending
 from trilith.worker.alignment import MAX_WAIT_S, AlignedLearner, Alignment
@@ -139,11 +140,16 @@ class LearnerFactory:
         """Return the served model's log loss or squared error, or their geometric mean over several labels."""
         spec, lookups = self._settings.metrics, LookupBuilder(self._layout.tables)
         of_numbers, total = [one for _, one in spec.heads] or spec.of_numbers, np.zeros(1)
-        for one in (one for one in batches if one.batch.size):
+        held = [one for one in batches if one.batch.size]
+        limited = np.concatenate(
+            [labels_of(one.batch) for one in held] or [np.zeros(1, np.float32)]
+        )
+        limited = np.apply_along_axis(without_outliers, 0, limited)  # or one outlier would decide
+        for one in held:
             examples = Examples.for_training(one.batch, one.records.slate_starts, lookups=lookups)
             Enrichment(self._settings.enrichers).run(examples, client.pull)
             found = predicted(self._model, client, lookups, examples.enriched())
-            labels = labels_of(one.batch)
+            labels, limited = np.split(limited, [one.batch.size])
             likelihoods = np.where(labels > 0, found, 1 - found).clip(1e-7)
             losses = np.where(
                 of_numbers, np.square(found - labels, dtype=float), -np.log(likelihoods)

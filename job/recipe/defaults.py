@@ -194,7 +194,7 @@ class Defaults:
             # Stores of earlier releases train several shards in few, large batches.
             is_legacy = self.recipe.version == LEGACY_VERSION
             rate = 2 if is_legacy and train.shards > 1 and not train.grain else 0.5
-            return AdaGrad(learning_rate=rate / (1 + layout.dense_width) ** 0.5)
+            return AdaGrad(learning_rate=rate / (1 + layout.dense_width - layout.paired) ** 0.5)
         if self.supports_per_example:
             return AdaGrad(initial_accumulator=1.0)
         return AdaGrad()

@@ -42,6 +42,9 @@ def with_pairs(
         reason = "weighted rows may be aggregates, whose counts would leak labels"
         is_weighted = given.job.settings.weight and loss.logistic_labels
         return features, Decision(None, reason if is_weighted else "", "pairs")
+    if loss.of_numbers and given.job.settings.base is not None:
+        advice = "set pairs: off, also in the base model's job"
+        errors.reject(("pairs",), f"a regression with a base model has no pair counts; {advice}")
     section = wanted if isinstance(wanted, PairsSection) else PairsSection()
     members = _members(features, section.boundaries or {}, errors)
     if not members:

@@ -233,7 +233,7 @@ class PairCounts(CountingEnricher):
         if known is not None and known[0] >= examples.batch.size:
             return known
         labels = without_outliers(np.asarray(examples.batch.labels))
-        return loss.known_for(labels, known)
+        return loss.known_for(labels[~np.isnan(labels)], known)
 
     def within(self, dense: F32) -> F32:
         return dense[:, self.first : self.first + len(self.features)]

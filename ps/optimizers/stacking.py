@@ -52,9 +52,9 @@ _OF_INTERCEPT, _OF_LOGIT, _OF_STUMP = 20.0, 20.0, 200.0
 _PER_VARIANCE, _LEAST_VARIANCE = 200.0, 0.05
 # Fewer linear terms than this share the same total prior variance, so each may be larger.
 _MANY_TERMS = 64
-# A numeric label's errors are divided by their running variance, which takes an unused cell of the variable.
-# Its lower bound keeps the sums within the precision of float32.
-_NOISE, _LEAST_NOISE = (INTERCEPT, THRESHOLD), 0.01
+# A numeric label's priors grow with the running variance of its errors, which takes an unused cell of the variable.
+# Its lower bound keeps the priors above the rounding errors of the sums.
+_NOISE, _LEAST_NOISE, _LEAST_TRUST = (INTERCEPT, THRESHOLD), 0.01, 0.02
 # An example asks to move its logit by at most this much. Without the limit, a rare label could cause overshoot.
 _LARGEST_MOVE = 5.0
 # A curvature is large if it exceeds the mean of its step by this factor.
@@ -108,7 +108,9 @@ class StackedRegression(SampleMerger):
             if end % step:
                 return
             fit = _Fit(self, weights, state)
-            fit.add(buffer, end - step, end, step // _STEPS[0] | 1)
+            # The store of an earlier release may have buffered several first steps.
+            begin = 0 if step == FIRST_STEP and not state[_MASS] else end - step
+            fit.add(buffer, begin, end, step // _STEPS[0] | 1)
             fit.solve()
             if end == BUFFERED:
                 # The count cycles, because float32 cannot count forever.
@@ -157,22 +159,21 @@ class _Fit:
         write_centered(buffer, begin, self._rows, self._variable, x)
         return x, self._variable[INTERCEPT, WEIGHT] + self._variable[self._rows, WEIGHT] @ x
 
-    def _derivatives(self, samples: F32, logits: F32) -> tuple[F32, F32]:
-        """Return _derivatives(), which a numeric label divides by the noise. Update the estimate of the noise."""
-        errors, curvatures, found = _derivatives(samples, logits, self._link)
-        if self._link == "logit":
-            return errors, curvatures
-        # The earlier estimate is used if it is plausible. Otherwise, steps with large labels would count less.
-        before = min(max(self._variable.item(_NOISE) or found, found / 8), found * 8)
-        self._variable[_NOISE] = (before + found) / 2
-        noise = np.float32(max(before, _LEAST_NOISE))
-        return errors / noise, curvatures / noise
+    @property
+    def _noise(self) -> float:
+        return 1.0 if self._link == "logit" else max(self._variable.item(_NOISE), _LEAST_NOISE)
 
     def add(self, buffer: F32, begin: int, end: int, stride: int) -> None:
         """Linearize the examples' loss at the current weights, and add it to the sums."""
         samples = buffer[:, begin:end]
         x, corrections = self._centered(buffer, begin, end)
-        errors, curvatures = self._derivatives(samples, samples[_LOGIT] + corrections)
+        errors, curvatures, noise = _derivatives(samples, samples[_LOGIT] + corrections, self._link)
+        if self._link != "logit" and self._state[_MASS]:
+            # A step counts less if most of its errors are large, as after a change of scale. A rare large label
+            # must not have this effect, or the mean would be too low.
+            typical = 2 * np.median(errors**2 / np.maximum(curvatures, 1e-30)).item()
+            trust = np.float32(max(self._noise / max(typical, self._noise), _LEAST_TRUST))
+            errors, curvatures = trust * errors, trust * curvatures
         # A sample of the curvatures is enough. They only scale the steps, and all errors still count.
         # It holds every large one, because the error of a rare label would overshoot without its curvature.
         is_large = curvatures > _LARGE * curvatures.mean()
@@ -183,6 +184,8 @@ class _Fit:
         total = mass + curvatures.sum()
         if total < 1e-6:
             return
+        if self._link != "logit":
+            self._variable[_NOISE] += (noise - self._variable[_NOISE]) * (1 - mass / total)
         # Center on the new means first, because uncentered sums would lose too much precision in float32.
         some, targets = x.take(chosen, axis=1), errors
         moved = some @ (curvatures / total)
@@ -208,9 +211,10 @@ class _Fit:
         prior[0], prior[linear:] = _OF_LOGIT, _OF_STUMP
         # A heavy-tailed prior: a term that has proved strong is shrunk less, as in one step of EM.
         prior[1:] /= 1 + prior[1:] * self._variable[rows[1:], WEIGHT] ** 2
-        matrix[np.diag_indices_from(matrix)] += prior
+        matrix[np.diag_indices_from(matrix)] += prior * self._noise
         self._variable[rows, WEIGHT] = np.linalg.solve(matrix, self._with_target[:used])
-        self._variable[INTERCEPT, WEIGHT] = self._state[_TARGET] / (mass + _OF_INTERCEPT)
+        mass += _OF_INTERCEPT * self._noise
+        self._variable[INTERCEPT, WEIGHT] = self._state[_TARGET] / mass
 
     def grow(self, samples: F32) -> None:
         """Replace the least useful stumps with those that fit the examples' remaining errors best."""
@@ -218,9 +222,11 @@ class _Fit:
             len(self._linear),
             samples[_LOGIT] + self._centered(samples, 0, BUFFERED)[1],
         )
-        use = self._stumps[:, WEIGHT] ** 2 * (self._moments.diagonal()[linear:] + _OF_STUMP)
+        noise = np.float32(self._noise)
+        use = self._stumps[:, WEIGHT] ** 2 * (self._moments.diagonal()[linear:] + _OF_STUMP * noise)
         weakest = np.argsort(use, kind="stable")[:_ADDED]
-        stumps = _boosted(samples, *self._derivatives(samples, logits))
+        errors, curvatures, _ = _derivatives(samples, logits, self._link)
+        stumps = _boosted(samples, errors / noise, curvatures / noise)
         for at, (row, threshold, mean) in zip(weakest, stumps, strict=False):
             self._stumps[at] = 0, mean, INPUTS + row, threshold
             term = linear + at

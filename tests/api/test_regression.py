@@ -7,6 +7,7 @@ import numpy as np
 import pytest
 
 import trilith
+from trilith.worker.learner_factory import LearnerFactory
 
 pytestmark = pytest.mark.system
 
@@ -193,3 +194,47 @@ def test_default_model_learns_a_pair_from_300_rows():
     found = np.array([trilith.Model().fit(offers(300, seed)[0]).predict(test) for seed in range(4)])
     # The best possible log loss is 0.46, and a constant has 0.61.
     assert -np.mean(rate * np.log(found) + (1 - rate) * np.log(1 - found)) < 0.52
+
+
+def test_small_table_learns_its_slopes_as_fast_as_without_pair_counts():
+    table, test = trips(50)[0], trips(50, 1)[0]
+    default, plain = (trilith.Model(kind, label="y", loss="squared") for kind in (None, "fm"))
+    found = default.fit(table).predict(test)
+    np.testing.assert_allclose(found, plain.fit(table).predict(test), rtol=1e-4)
+
+
+@pytest.mark.parametrize("loss", LOSSES)
+@pytest.mark.parametrize("outlier", [0, 1e9])
+def test_rare_purchases_keep_their_mean(loss, outlier):
+    table = trips(20_000)[0]
+    table["y"] *= np.random.default_rng(11).random(20_000) < 0.002
+    mean, table["y"][300] = table["y"].mean(), outlier
+    model = trilith.Model(label="y", loss=loss).fit(table, shuffle=False)
+    assert model.predict(trips(300, 1)[0]).mean() == pytest.approx(mean, rel=0.4)
+
+
+def test_extra_passes_do_not_make_an_outlier_common():
+    table, (test, truth) = trips(400)[0], trips(300, 1)
+    table["y"][7] = 1e9
+    model = trilith.Model(label="y", loss="squared", passes=10).fit(table)
+    assert r_squared(truth, model.predict(test)) > 0.95
+
+
+def test_held_out_outlier_does_not_decide_early_stopping(monkeypatch):
+    table, losses, loss_of = trips(1_000)[0], [], LearnerFactory.loss_of
+    monkeypatch.setattr(
+        LearnerFactory, "loss_of", lambda *given: losses.append(loss_of(*given)) or losses[-1]
+    )
+    table["y"][-5] = 1e9
+    trilith.Model(label="y", loss="squared", passes=3).fit(table, shuffle=False)
+    assert 0 < max(losses) < 1e8
+
+
+def test_two_outliers_that_start_a_stream_of_single_records_change_little():
+    table, (test, truth) = trips(500)[0], trips(300, 1)
+    table["y"][:2] = 1e9
+    features = {"km": "numeric", "zone": "categorical"}
+    model = trilith.Model(label="y", loss="squared", features=features)
+    for record in records(table):
+        model.learn_one(record)
+    assert r_squared(truth, model.predict(test)) > 0.9

@@ -143,6 +143,16 @@ def test_invalid_pairs_are_rejected(tmp_path, pairs, message):
         train(paired_job(tmp_path, pairs=pairs))
 
 
+def test_a_regression_trains_on_a_base_model_only_without_pair_counts(tmp_path):
+    (folder := tmp_path / "online").mkdir()
+    train(base := paired_job(tmp_path, LOG[:250], label=SQUARED, pairs="off"))
+    assert admin("snapshot", "create", "--target", tmp_path / "store").exit_code == 0
+    keys = {"label": SQUARED, "base": {"job": str(base)}, "train": {"grain": "batch"}}
+    assert train(paired_job(folder, LOG[:250], pairs="off", **keys))[1].examples == 250
+    with pytest.raises(JobFileError, match="a regression with a base model has no pair counts"):
+        train(paired_job(folder, LOG[:250], **keys))
+
+
 def test_a_job_with_nothing_to_count_is_rejected(tmp_path):
     with pytest.raises(JobFileError, match="leave pairs out"):
         train(paired_job(tmp_path, features=[{"name": "item", "kind": "multi_valued"}]))

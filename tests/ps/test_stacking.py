@@ -6,7 +6,7 @@ import pytest
 from trilith.base.errors import ShapeError
 from trilith.ps.dense import DenseSpec, DenseStore
 from trilith.ps.optimizers.kernels.stacking import add_terms, add_terms_to_few
-from trilith.ps.optimizers.stacking import StackedRegression, examples_of
+from trilith.ps.optimizers.stacking import BUFFERED, StackedRegression, examples_of
 
 SPEC = StackedRegression(inputs=4, linear=(0, 1, 2), stumps=16)
 COLUMNS = np.arange(4)
@@ -124,3 +124,15 @@ def test_old_examples_fade(monkeypatch):
     x, logits, _, labels = stream(260_000)
     x[:200_000, :2] = x[:200_000, 1::-1]  # The old examples have the opposite effect.
     assert excess_loss(fitted(x, logits, labels).weights) < 0.5
+
+
+def test_examples_that_an_earlier_release_buffered_are_fitted():
+    x, logits, _, labels = stream(256)
+    samples = examples_of(x, COLUMNS, logits, labels, None)
+    weights, state = np.zeros(SPEC.shape, np.float32), np.zeros(SPEC.state_width(0), np.float32)
+    state[0] = 200
+    state[-len(samples) * BUFFERED :].reshape(-1, BUFFERED)[:, :200] = samples[:, :200]
+    SPEC.merge(weights, state, samples[:, 200:])
+    assert state[2] == pytest.approx(
+        fitted(x, logits, labels).state.ravel()[2], rel=0.15
+    )  # the curvatures

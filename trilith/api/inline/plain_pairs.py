@@ -173,7 +173,8 @@ class NumericPairs(PlainPairs):
         found, given = self.corrected(prediction), self._given_to_stage
         self._pending.append(self._stage.update(self._logit, given.batch, given.dense)[STACKING])
         labels = np.array([label], np.float32)
-        self._positive[2::3] = self._loss.shares(labels, self._loss.known_for(labels, self._before))
+        known = self._before if self._before[0] >= 1 else self._loss.known_for(labels, self._before)
+        self._positive[2::3] = self._loss.shares(labels, known)
         self._add(self._positive, event_ts_us)
         return found
 
