@@ -17,6 +17,7 @@ from trilith.base.jit.decorators import BRIEF
 from trilith.model.features.statistic import VIEW
 from trilith.model.loss import NumericLoss
 from trilith.model.model import DenseShape
+from trilith.model.normalised import Normaliser
 from trilith.model.stage import InputStage, OutputStage, PipelineSpec
 from trilith.ps.optimizers.kernels import stacking as terms
 from trilith.ps.optimizers.stacking import StackedRegression, examples_of
@@ -131,6 +132,7 @@ class StackingStage(OutputStage):
     name = STACKING
     prefers_batch_logits = True
     _link: Link = "logit"
+    _slopes: tuple[str, ...] = ()
 
     @classmethod
     def is_used(cls, spec: PipelineSpec) -> bool:
@@ -144,25 +146,33 @@ class StackingStage(OutputStage):
 
     def dense_shapes(self) -> Mapping[str, DenseShape]:
         names = [self.layout.numbers[at] for at in self._columns]
-        linear = tuple(np.flatnonzero(np.isin(names, self._stacking.linear)).tolist())
+        linear, slopes = (
+            tuple(np.flatnonzero(np.isin(names, chosen)).tolist())
+            for chosen in ([*self._stacking.linear, *self._slopes], self._slopes)
+        )
         stumps = min(max(int(_PER_TERM * len(linear)), _FEWEST_STUMPS), _MOST_STUMPS)
-        optimizer = StackedRegression(len(names), linear, stumps, self._link)
+        optimizer = StackedRegression(len(names), linear, stumps, self._link, slopes)
         parts = (("", terms.INPUTS), *((name, 1) for name in names), ("stumps\t", optimizer.stumps))
         return {
             self.variable: DenseShape(optimizer.shape, parts=(parts, None), optimizer=optimizer)
         }
 
     def apply(self, logits: F32, given: Inputs | Candidates) -> F32:
-        numbers, is_shifted = given.numbers, self._shift and not given.has_labels
+        is_shifted = self._shift and not given.has_labels
+        numbers = self._prepared(given.numbers, given.dense)
         found: F32 = logits - self._shift if is_shifted else logits.copy()
         add = terms.add_terms_to_few if numbers.size <= BRIEF else terms.add_terms
         add(np.ascontiguousarray(numbers), self._columns, given.dense[self.variable], found)
         return found + self._shift if is_shifted else found
 
-    def update(self, logits: F32, batch: Batch, dense: Mapping[str, F32]) -> Mapping[str, F32]:  # noqa: ARG002
+    def update(self, logits: F32, batch: Batch, dense: Mapping[str, F32]) -> Mapping[str, F32]:
         assert batch.labels is not None  # noqa: S101  # training batches have labels
-        examples = examples_of(batch.dense, self._columns, logits, batch.labels, batch.weights)
+        numbers = self._prepared(batch.dense, dense)
+        examples = examples_of(numbers, self._columns, logits, batch.labels, batch.weights)
         return {self.variable: examples}
+
+    def _prepared(self, numbers: F32, dense: Mapping[str, F32]) -> F32:  # noqa: ARG002
+        return numbers
 
     def graph(self, logits: Value, given: GraphInputs) -> Value:
         known = given.dense[self.variable]
@@ -192,10 +202,22 @@ class NumericStackingStage(StackingStage):
     def __init__(self, spec: PipelineSpec) -> None:
         super().__init__(spec)
         self._loss, self._link = cast("NumericLoss", spec.loss), spec.loss.link
+        # The regression also fits the slopes of the numbers. Otherwise, it would make up for a core that is still
+        # learning them, and overshoot once the core has.
+        given = spec.layout.numbers[: spec.layout.dense_width - spec.layout.counted]
+        self._slopes = tuple(
+            name for name in self._stacking.inner_layout.normalised if name in given
+        )
+        # The rows of the quantiles are those of the core's inputs.
+        scaled = self._stacking.inner_layout.normalised
+        self._normaliser = Normaliser(replace(spec, layout=replace(spec.layout, normalised=scaled)))
 
     @classmethod
     def is_used(cls, spec: PipelineSpec) -> bool:
         return cls.name in spec.options and isinstance(spec.loss, NumericLoss)
+
+    def _prepared(self, numbers: F32, dense: Mapping[str, F32]) -> F32:
+        return self._normaliser.apply(numbers, dense, None)
 
     def _scores(self, logits: F32, known: F32) -> F32:
         base = np.float32(self._loss.base_logit(known.item(1)))
@@ -226,6 +248,7 @@ class NumericStackingStage(StackingStage):
         known = given.dense[self._loss.variable]
         base, unit = self._loss.base_logit(known.item(1)), self._loss.score_unit(known)
         scores = (logits - np.float32(base)).scaled(1 / (unit or np.inf), 0.0)
+        given = given._replace(numbers=self._normaliser.graph(given.numbers, given.dense))
         return super().graph(scores, given).scaled(unit, base)
 
 

@@ -50,6 +50,9 @@ _HORIZON = 3e5
 # precision is _PER_VARIANCE times its variance plus _LEAST_VARIANCE, which makes the prior free of units.
 _OF_INTERCEPT, _OF_LOGIT, _OF_STUMP = 20.0, 20.0, 200.0
 _PER_VARIANCE, _LEAST_VARIANCE = 200.0, 0.05
+# A numeric label has this weak prior on the logit and the numbers, so that the numbers can replace a logit that is
+# still changing. The priors of its other linear terms, which are many, are stronger by this factor.
+_OF_SLOPE, _OF_COUNTS = 1.0, 2.0
 # Fewer linear terms than this share the same total prior variance, so each may be larger.
 _MANY_TERMS = 64
 # A numeric label's priors grow with the running variance of its errors, which takes an unused cell of the variable.
@@ -76,12 +79,14 @@ class StackedRegression(SampleMerger):
 
     inputs: The number of inputs. linear: The indexes of the inputs that have a linear term.
     stumps: The number of stumps, which can use any input. link: How a label's mean depends on the logit.
+    slopes: The linear inputs that are standardized numbers, on which the logit of a numeric label depends too.
     """
 
     inputs: int
     linear: tuple[int, ...]
     stumps: int
     link: Link = "logit"
+    slopes: tuple[int, ...] = ()
 
     name: ClassVar[str] = "stacked_regression"
 
@@ -149,6 +154,7 @@ class _Fit:
         self._stumps = weights[INPUTS + spec.inputs :]
         self._linear = np.array([LOGIT, *(INPUTS + at for at in spec.linear)])
         self._rows = np.append(self._linear, np.arange(INPUTS + spec.inputs, len(weights)))
+        self._slopes = [0, *(1 + spec.linear.index(at) for at in spec.slopes)]
         n = len(self._rows)
         self._with_target = state[_HEAD : _HEAD + n]
         self._moments = state[_HEAD + n : _HEAD + n * (1 + n)].reshape(n, n)
@@ -209,6 +215,9 @@ class _Fit:
         prior = _PER_VARIANCE * (matrix.diagonal() / max(mass, 1e-6) + _LEAST_VARIANCE)
         prior *= min(linear / _MANY_TERMS, 1)
         prior[0], prior[linear:] = _OF_LOGIT, _OF_STUMP
+        if self._link != "logit":
+            prior[1:linear] *= _OF_COUNTS
+            prior[self._slopes] = _OF_SLOPE
         # A heavy-tailed prior: a term that has proved strong is shrunk less, as in one step of EM.
         prior[1:] /= 1 + prior[1:] * self._variable[rows[1:], WEIGHT] ** 2
         matrix[np.diag_indices_from(matrix)] += prior * self._noise

@@ -60,6 +60,18 @@ def test_default_regression_learns_curves_in_every_training_mode(keys):
     assert r_squared(truth, model.predict(test)) > 0.9
 
 
+@pytest.mark.parametrize("passes", [1, 5])
+def test_pair_counts_cost_little_on_a_small_linear_table(passes):
+    random = np.random.default_rng(3)
+    numbers = random.normal(size=(1_200, 10))
+    truth = numbers @ random.uniform(0, 1, 10)
+    columns = {f"x{at}": column for at, column in enumerate(numbers.T)}
+    table = {name: column[:200] for name, column in columns.items()}
+    table["y"] = truth[:200] + random.normal(0, 0.4, 200)
+    model = trilith.Model(label="y", loss="squared", passes=passes).fit(table)
+    assert r_squared(truth[200:], model.predict(columns)[200:]) > 0.97
+
+
 def test_delayed_labels_are_counted_when_they_arrive_at_any_offset():
     table, (test, truth) = curved(6_000)[0], curved(1_000, 1)
     table["t"] = 1_700_000_000 + np.arange(6_000)

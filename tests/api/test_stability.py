@@ -99,7 +99,7 @@ def test_a_sentinel_does_not_hide_the_other_values():
 def test_a_regression_that_was_trained_on_normal_scores_keeps_them(monkeypatch, tmp_path):
     with monkeypatch.context() as patch:
         patch.setattr(resolve_examples, "replace", lambda feature, **_: feature)
-        model, table = line(X, 3 * X)
+        model, table = line(X, 3 * X, kind="fm")
         model.save(tmp_path / "model")
     assert abs(model.predict(table) - 3 * X).max() > 30
     found = trilith.load(tmp_path / "model").predict(table)
