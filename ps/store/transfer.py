@@ -1,7 +1,7 @@
 """Warm-start a new model from another model's checkpoint.
 
 Weights are copied per feature, with their optimizer state if the optimizer is the same. Incompatible parts
-are reset and reported. Stream state (positions, clocks and admission counts) is not copied.
+are reset and reported. Stream state (positions, clocks, statistics and admission counts) is not copied.
 """
 
 from __future__ import annotations
@@ -15,8 +15,9 @@ from trilith.ps.features import (
     named_settings,
     renamed_features,
 )
+from trilith.ps.state.label_counts import PAIRS
 from trilith.ps.state.names import name_tables_in
-from trilith.ps.store.compatibility import rows_reset
+from trilith.ps.store.compatibility import regressions_dropped, rows_reset
 from trilith.ps.store.dense_fit import PartNames, can_fit
 from trilith.ps.store.description import describe
 from trilith.ps.store.migration import migrated_dense
@@ -153,6 +154,16 @@ def _changed_slots(
     )
 
 
+def _has_same_pairs(stored: ModelDescription, job: ModelDescription) -> bool:
+    """Return whether the job keeps the stacked regression, which would predict nonsense without its pair counts."""
+    before, now = stored.tables.get(PAIRS), job.tables.get(PAIRS)
+    if before is None or now is None or before.width != now.width:
+        return False
+    parts = {name: variable.parts for name, variable in job.dense.items()}
+    dropped = regressions_dropped(stored, parts) - {"floor"}
+    return before.slots.keys() <= now.slots.keys() and not dropped
+
+
 class TransferFilter(ResetFilter):
     """A filter that adapts another model's checkpoint data to this job's shards, `specs`, for a warm start."""
 
@@ -164,7 +175,10 @@ class TransferFilter(ResetFilter):
         self._model = specs[0].model
         state = manifest.description.state_tables
         self._left_out = state.difference(name_tables_in(state))
-        renewed = transfer_differences(manifest.description, describe(specs), reset).new_state
+        job = describe(specs)
+        if not reset and _has_same_pairs(manifest.description, job):
+            self._left_out -= {PAIRS}
+        renewed = transfer_differences(manifest.description, job, reset).new_state
         self._optimizers: dict[str, Optimizer] = {}
         for spec in specs:
             self._optimizers |= {t.name: t.optimizer for t in spec.tables if t.name in renewed}

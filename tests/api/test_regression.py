@@ -85,6 +85,13 @@ def test_delayed_labels_are_counted_when_they_arrive_at_any_offset():
     assert np.abs(found[0] - found[1]).mean() < 0.02 * truth.std()
 
 
+def test_warm_start_keeps_the_curves_of_the_earlier_model(tmp_path):
+    test, truth = curved(500, 1)
+    trilith.Model(label="y", loss="squared").fit(curved(3_000)[0]).save(tmp_path / "model")
+    model = trilith.Model(label="y", loss="squared", init_from={"store": tmp_path / "model/store"})
+    assert r_squared(truth, model.fit(curved(20, 2)[0]).predict(test)) > 0.93
+
+
 def test_saved_regression_predicts_and_trains_on_unchanged(tmp_path):
     table, test = curved(3_000)[0], curved(200, 1)[0]
     model = trilith.Model(label="y", loss="squared").fit(table)
