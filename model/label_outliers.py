@@ -20,7 +20,7 @@ from trilith.ps.optimizers import SampleMerger
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
-    from trilith.base.arrays import F32
+    from trilith.base.arrays import F32, Bool
     from trilith.model.batch import Batch
     from trilith.model.loss import Loss
 
@@ -135,6 +135,13 @@ def without_outliers(labels: F32) -> F32:
     """Return the labels, limited by their own extremes. NaN stays as it is."""
     given = labels[~np.isnan(labels)]
     return labels.clip(*_limits(_extremes(given))) if len(given) else labels
+
+
+def are_gross(labels: F32) -> Bool:
+    """Return which of the labels lie so far outside the others that training skips them."""
+    usual = without_outliers(labels)
+    found: Bool = abs(labels - usual) > _GROSS * (np.fmax.reduce(usual) - np.fmin.reduce(usual))
+    return found
 
 
 def _statistics(loss: Loss, extremes: F32, count: float) -> F32:

@@ -31,8 +31,10 @@ _OUTLIER = 16
 _HEAVIEST = 16
 # Metrics sum in fixed point, which suits common weights in this range.
 _FOR_METRICS = 2.0**-4, 2.0**14
+LARGEST_COUNT = 2.0**24  # metrics clip larger weights (Batch.example_counts)
 # Features have as many positive as negative rows in an aggregated log. Independent rows score above 0.5.
-_MOST_IMBALANCE = 0.35
+# Fewer distinct features may be balanced by chance, so their limit is lower.
+_MOST_IMBALANCE, _ENOUGH_CELLS = 0.35, 20
 _GUESSED = "the weights are integers, so a row trains as that many examples; set weight.counts to true or false"
 _APART = (
     "the weights look like counts, but rows with equal features are far apart, so only the ratios are used; "
@@ -61,7 +63,7 @@ class WeightSpec:
         default=None,
     )
 
-    def counts_of(self, batch: Batch) -> tuple[F64 | None, str | None]:
+    def counts_of(self, batch: Batch, *, is_block: bool) -> tuple[F64 | None, str | None]:
         """Return the number of examples that each row stands for, or None for relative weights, and any warning."""
         weights, first = (
             np.asarray(batch.weights, np.float64),
@@ -76,13 +78,20 @@ class WeightSpec:
             return None, None
         are_integers = given.min() < 2**24 and not (given % 1).any()
         if not np.isin(labels, (0, 1)).all():
-            return (weights, _GUESSED) if are_integers else (None, None)
+            # Rows with continuous features are single events, unless their labels are rates.
+            is_single = len(np.unique(np.nansum(batch.dense[used], axis=1))) > 0.9 * len(given)
+            is_rate = (labels % 1).any() and abs((labels * given + 0.5) % 1 - 0.5).mean() < 0.05
+            is_counted = are_integers and (is_rate or not is_single)
+            return (weights, _GUESSED) if is_counted else (None, None)
         cells = np.unique(np.asarray(batch.hashes)[used], return_inverse=True)[1]
         rarer = cells[signs * (signs.sum() + 0.5) < 0]
         imbalance = (np.bincount(cells, signs) ** 2 / np.bincount(cells))[rarer]
         evidence = np.log1p(np.bincount(cells, given) / given.min())[rarer]
-        if imbalance @ evidence < _MOST_IMBALANCE * evidence.sum():
-            return weights / (1 if are_integers else given.min()), None
+        most = _MOST_IMBALANCE * min(len(np.unique(rarer)) / _ENOUGH_CELLS, 1) ** 2
+        # Only a whole block can tell the unit of fractional counts.
+        if imbalance @ evidence < most * evidence.sum() and (are_integers or is_block):
+            unit = 1 if are_integers else max(given.min(), given.max() / LARGEST_COUNT)
+            return weights / unit, None
         return None, _APART if are_integers and given.max() > 100 * given.min() else None
 
     def extract(self, rows: InputRows) -> F32:

@@ -117,9 +117,9 @@ class _Estimator(BaseEstimator):
         }
         keys = {key: value for key, value in keys.items() if value is not None}
         self._weighted = _WEIGHT in table.column_names
-        if self._weighted:
-            keys["weight"] = {"column": _WEIGHT}
         keys.update(self.settings or {})
+        if self._weighted and isinstance(weight := keys.get("weight", {}), dict):
+            keys["weight"] = {"column": _WEIGHT, **weight}
         return trilith.Model(
             self.kind, label=_LABEL, features=self.features, time=self.time, **keys
         )

@@ -90,7 +90,7 @@ def open_stream(
         )
         if plan.examples.features.computed:
             prepared = watched(prepared, plan.examples.features)
-        if plan.examples.weight is not None and plan.examples.weight.counts is not False:
+        if _may_have_counts(plan):
             prepared = _counting(plan, clock, skips, partitions).applied_to(prepared)
         if plan.train.replay is not None:
             earlier = partial(_examples, plan, clock, skips)
@@ -163,9 +163,11 @@ def _batch_sizes(
 ) -> Callable[[int], int]:
     """Return a worker's batch size by position. The size grows with the records of all workers."""
     size_at = batch_sizes(plan.train, len(states))
-    if windows is None:
+    if windows is None and not _may_have_counts(plan):
         return size_at
     first = _records_in_pass(oldest(states), number)
+    if windows is None:  # counts split batches, so a restart first completes the interrupted one
+        return lambda place: size_at(place) - (place == first) * (place % size_at(place))
     return lambda place: size_at(min(place, first) + int(max(place - first, 0) / windows.share))
 
 
@@ -249,6 +251,10 @@ def _splits_freely(plan: Plan, stage: Stage | None) -> bool:
     )
 
 
+def _may_have_counts(plan: Plan) -> bool:
+    return plan.examples.weight is not None and plan.examples.weight.counts is not False
+
+
 def _counting(plan: Plan, clock: Clock, skips: Skips, partitions: Sequence[str]) -> Counting:
     """Return the repeats of a job with weights. A source that can be live has no second reader."""
     examples, model = plan.examples, Pipeline.of(plan.make_model())
@@ -268,7 +274,8 @@ def _counting(plan: Plan, clock: Clock, skips: Skips, partitions: Sequence[str])
         return found
 
     is_timed, reads = not isinstance(examples.event_time, OffsetClock), is_finite and is_possible
-    return Counting(examples.weight, read if reads else None, is_timed, is_stepwise, is_possible)
+    reader, size = read if reads else None, plan.train.batch_size
+    return Counting(examples.weight, reader, is_timed, is_stepwise, is_possible, size)
 
 
 def _read_again(plan: Plan, clock: Clock, skips: Skips, span: Span) -> Iterator[Prepared]:

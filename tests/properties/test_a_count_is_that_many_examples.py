@@ -1,6 +1,7 @@
 """Aggregating equal rows into weights keeps a model's predictions, and other weights stay relative."""
 
 import warnings
+from unittest.mock import Mock
 
 import numpy as np
 import pyarrow as pa
@@ -13,6 +14,7 @@ from tests.more import more
 from trilith.api.model_keys import job_of
 from trilith.base.clock import ManualClock
 from trilith.ingest.sources.memory import MemorySource
+from trilith.job.opening import stream as opening
 from trilith.job.opening.stream import open_stream
 from trilith.job.planner import resolve
 from trilith.model.assemble import concatenated
@@ -131,6 +133,39 @@ def test_the_weights_of_single_events_stay_relative(ads, kind):
     np.testing.assert_array_equal(inferred.predict(CELLS), relative.predict(CELLS))
 
 
+def test_few_features_that_are_balanced_by_chance_are_no_evidence_of_counts():
+    log = {"ad": [0, 1] * 100, "site": [0] * 200, "y": np.arange(200) % 100 < 48}
+    log["n"] = np.arange(1, 201)
+    inferred, relative = fitted(log)[0], fitted(log, {"column": "n", "counts": False})[0]
+    assert inferred.digest() == relative.digest()
+
+
+def test_a_regression_on_continuous_features_takes_integers_as_counts_only_for_rates():
+    rng = np.random.default_rng(1)
+    log = {"x": rng.normal(size=50), "ad": AD[:50], "n": rng.integers(1, 20, 50)}
+    keys = {"loss": "squared", "features": {"x": "numeric", "ad": "categorical"}}
+    assert "weight.counts" not in fitted(log | {"y": rng.normal(size=50)}, **keys)[1]
+    rates = rng.binomial(log["n"], 0.3) / log["n"]
+    assert "weight.counts" in fitted(log | {"y": rates}, **keys)[1]
+
+
+def test_repeats_do_not_make_an_outlier_common():
+    means = AD / 4 + SITE / 9
+    labels = np.where(np.arange(144) == 70, 1e7, means)
+    log = {"ad": AD, "site": SITE, "y": labels, "n": 20 + np.arange(144) % 30}
+    model, _ = fitted(log, loss="squared")
+    assert abs(model.predict(CELLS) - means).max() < 0.1
+
+
+@pytest.mark.parametrize("unit", [1, 1e13])
+def test_the_metrics_keep_the_ratios_of_extreme_counts(unit):
+    rates = np.append(1e-30, np.linspace(0.1, 0.5, 19))
+    log = {"ad": np.arange(40) % 20, "site": [0] * 40, "y": np.arange(40) < 20}
+    log["n"] = unit * np.append(rates, 1 - rates)
+    model, _ = fitted(log, {"column": "n", "counts": None if unit == 1 else True})
+    assert model.metrics["click_rate"] == pytest.approx(rates.mean(), rel=1e-3)
+
+
 def test_declared_counts_need_no_evidence():
     log = {"ad": [0, 1], "site": [0, 0], "y": [1, 0], "n": [100, 100]}
     high, low = fitted(log, {"column": "n", "counts": True})[0].predict(log)
@@ -143,6 +178,9 @@ def test_a_source_without_a_second_reader_has_its_repeats_in_each_batch(monkeypa
     model, _ = fitted(log)
     assert error_of(model, rates) < 0.04
     assert model.metrics["normalized_entropy"] < 1.5
+    # A batch cannot tell the unit of fractions, which must be the same in all batches.
+    log = log.set_column(3, "n", [log["n"].to_numpy() / 7e3])
+    assert fitted(log)[0].digest() == fitted(log, {"column": "n", "counts": False})[0].digest()
 
 
 def job_keys(folder, **keys):
@@ -183,6 +221,37 @@ def test_a_restart_trains_on_every_example_once_and_on_none_before_its_day(tmp_p
     assert whole.weights.sum() == pytest.approx(2 * log["n"].to_numpy().sum())
     assert examples(concatenated([trained(0, 333), trained(333, 576)])) == examples(whole)
     assert len(set(trained(0, 288).columns["ad"].fids)) == 16
+
+
+def test_a_restart_cuts_the_same_batches(tmp_path):
+    _, log = aggregated((5, 40))
+    pq.write_table(daily(log, 0), tmp_path / "log.parquet")
+    plan = resolve(job_of(job_keys(tmp_path, train={"batch_size": 100}), tmp_path))
+    [name] = plan.source.partitions()
+
+    def cuts(begin):
+        [(_, stream)] = open_stream(plan, ManualClock(0), [name], [{name: begin}], {})
+        return [(prepared.records.begin, prepared.batch.size) for prepared in stream]
+
+    whole = cuts(0)
+    assert 0 < whole[3][0] < 100
+    assert cuts(whole[3][0]) == whole[3:]
+
+
+def test_skipped_records_neither_read_a_block_again_nor_reset_the_time(tmp_path, monkeypatch):
+    _, log = aggregated((5, 40))
+    pq.write_table(daily(log, 0), tmp_path / "log.parquet")
+    keys = job_keys(tmp_path, train={"batch_size": 16}, event_time={"column": "at", "unit": "s"})
+    plan = resolve(job_of(keys, tmp_path))
+    [name] = plan.source.partitions()
+    monkeypatch.setattr(opening, "_read_again", read := Mock(wraps=opening._read_again))
+    skips = {name: ((50, 100), (200, 288))}
+    [(_, stream)] = open_stream(plan, ManualClock(0), [name], [{}], skips)
+    batch = concatenated([prepared.batch for prepared in stream])
+    assert read.call_count == 1
+    assert set(batch.event_ts_us) == {1_700_000_000 * 10**6}
+    counts = daily(log, 0)["n"].to_numpy()
+    assert batch.weights.sum() == pytest.approx(counts[:50].sum() + counts[100:200].sum())
 
 
 def test_several_workers_learn_the_rates(tmp_path):

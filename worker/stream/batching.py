@@ -51,7 +51,9 @@ class Growth(NamedTuple):
     def size_at(self, batch_size: int, place: int) -> int:
         """Return the size of the batch that begins after `place` records."""
         size = batch_size << min((place >> self.after).bit_length(), self.most_doublings)
-        return size if self.first is None else min(size, max(place, self.first))
+        return (
+            size if self.first is None else min(size, 1 << max(place, self.first).bit_length() - 1)
+        )
 
 
 def batches_at_once(batch_size: int) -> int:

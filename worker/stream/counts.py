@@ -10,6 +10,8 @@ import numpy as np
 from trilith.ingest.stream.events import close_stream
 from trilith.ingest.stream.hashing import uniform
 from trilith.model.assemble import concatenated, select
+from trilith.model.label_outliers import are_gross
+from trilith.model.sample_weights import LARGEST_COUNT
 from trilith.ps.stream import Span
 
 if TYPE_CHECKING:
@@ -20,8 +22,8 @@ if TYPE_CHECKING:
     from trilith.model.sample_weights import WeightSpec
     from trilith.worker.stream.preparation import Prepared
 
-    # The offsets of a block's rows, their counts and own weights (float32[2, n]), and the rows with the weights
-    # of their repeats. Then the row and the ascending offset of each repeat.
+    # The offsets of a block's rows, their weights in metrics and in training (float32[2, n]), and the rows
+    # with the weights of their repeats. Then the row and the ascending offset of each repeat.
     Schedule = tuple[I64, F32, Batch, I64, I64]
 
 # The records of a block, which is also its budget of repeats, and the bounds of the limit for one row.
@@ -56,6 +58,7 @@ class Counting:
     is_timed: bool
     is_stepwise: bool
     is_possible: bool
+    batch_size: int
     _blocks: dict[Span, Schedule | None] = field(default_factory=dict)
     _notes: set[str] = field(default_factory=set)
     _plain_rows: float = 0
@@ -64,16 +67,20 @@ class Counting:
         """Yield the batches with their repeats (Prepared.replayed), split so that they keep about their size."""
         try:
             for prepared in stream:
-                whole = prepared if self._plain_rows >= _DECISIVE else self._repeated(prepared)
-                if whole.replayed and self.read and not (whole.retimed or whole.raw):
-                    size = max(prepared.batch.size**2 // whole.batch.size, 1)
-                    yield from map(self._repeated, prepared.split_every(size))
+                if self._plain_rows >= _DECISIVE:
+                    yield prepared
+                    continue
+                # The size depends only on the blocks, so a restart within a batch splits the rest as before.
+                known = [found for span in prepared.batch.spans for found in self._read(span)]
+                sizes = [self.batch_size * len(s[0]) // (len(s[0]) + len(s[3])) for s in known if s]
+                if sizes and not (prepared.retimed or prepared.raw):
+                    yield from map(self._repeated, prepared.split_every(max(min(sizes), 1)))
                 else:
-                    yield whole
-                for span in prepared.batch.spans if self._blocks else ():
+                    yield self._repeated(prepared)
+                for span in prepared.batch.spans:
                     for block in _blocks_of(span):
                         if (found := self._blocks.get(block)) and found[0][-1] < span.end:
-                            del self._blocks[block]
+                            self._blocks[block] = None
         finally:
             close_stream(stream)
 
@@ -89,7 +96,8 @@ class Counting:
                 _, here, there = np.intersect1d(offsets[own], known[part], return_indices=True)
                 weights[:, own[here]] = values[:, part][:, there]
                 more.append(select(rows, order[slice(*at.searchsorted([span.begin, span.end]))]))
-                more[-1].event_ts_us[:] = batch.event_ts_us.max(initial=0)
+                if batch.size:
+                    more[-1].event_ts_us[:] = batch.event_ts_us.max()
         prepared = replace(prepared, notes={*prepared.notes, *self._notes})
         if not more:
             return prepared
@@ -108,7 +116,7 @@ class Counting:
 
     def _schedule(self, batch: Batch, offsets: I64) -> Schedule | None:
         """Return the repeats of a block's rows, or None if their weights are not used as counts."""
-        counts, note = self.weight.counts_of(batch)
+        counts, note = self.weight.counts_of(batch, is_block=self.read is not None)
         if counts is not None and not self.is_possible:
             counts, note = None, _IMPOSSIBLE
         elif counts is not None and self.is_stepwise and batch.size + offsets[0] < _FEWEST_STEPS:
@@ -129,6 +137,8 @@ class Counting:
             # A mean label would leak into the prediction of its own row, so its repeats follow that row.
             ends = np.minimum(ends + np.minimum(ends + 1 - begins, _TAIL), complete + 2 * _TAIL)
             begins = complete
+            for labels in np.atleast_2d(np.asarray(batch.labels).T):  # outliers must stay rare
+                repeats[are_gross(np.where(counts > 0, labels, np.nan))] = 0
         rows = np.arange(batch.size).repeat(repeats)
         steps = np.arange(len(rows)) - (repeats.cumsum() - repeats)[rows]
         phases = (steps + uniform(offsets.view(np.uint64)[rows], steps)) / repeats[rows]
@@ -137,7 +147,8 @@ class Counting:
         if has_tail and self.is_stepwise:  # one step on the whole tail would overshoot
             order = order[at[order] < offsets[-1] + 1]
         each = shares * np.array([first, (counts - first) / np.maximum(repeats, 1)])
-        values, weights = np.array([counts, each[0]], np.float32), each[1].astype(np.float32)
+        scored = counts / max(counts.max() / LARGEST_COUNT, 1)
+        values, weights = np.array([scored, each[0]], np.float32), each[1].astype(np.float32)
         last = np.minimum(at[order].astype(int), offsets[-1])
         return offsets, values, replace(batch, weights=weights), rows[order], last
 

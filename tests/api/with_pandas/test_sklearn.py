@@ -132,6 +132,12 @@ def test_a_row_that_cannot_be_predicted_gets_no_class():
         classifier.predict(X)
 
 
+def test_settings_declare_whether_sample_weights_are_counts():
+    classifier = Classifier(settings={"weight": {"counts": True}})
+    classifier.fit([["a"], ["a"]], [0, 1], sample_weight=[300, 100])
+    assert classifier.predict_proba([["a"]])[0, 1] == pytest.approx(0.25, abs=0.02)
+
+
 def test_sample_weights_move_the_prediction():
     X, y = [["a"]] * 1_000, np.arange(1_000) % 2
     classifier = Classifier("logistic").fit(X, y, sample_weight=1 + 3 * y)
