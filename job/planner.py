@@ -55,6 +55,7 @@ from trilith.job.recipe.state import with_enrichers, with_state_tables
 from trilith.job.recipe.training_mode import training_mode
 from trilith.job.schema.compatibility import require, setting_warnings
 from trilith.job.schema.document import ErrorLocations
+from trilith.job.schema.event_source import FilesSource
 from trilith.model.assemble import ExampleSpec
 from trilith.model.event_time import OffsetClock
 from trilith.model.features import describe_features
@@ -116,6 +117,7 @@ def resolve(
         return source or open_staged(job, columns, errors, follow=follow, events_at=events_at)
 
     def open_unsorted(columns: Sequence[str]) -> Source:
+        assert isinstance(settings.source, FilesSource)  # noqa: S101  # only files are read for encodings
         section = settings.source.model_copy(update={"order_by": None, "follow": False})
         plain = replace(job, settings=settings.model_copy(update={"source": section}))
         return source or open_staged(plain, columns, errors, follow=False)

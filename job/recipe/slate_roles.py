@@ -144,7 +144,7 @@ def first_chunks(
             chunks = source.read(partition, 0)
             try:
                 for chunk in islice(chunks, most):
-                    if chunk is not None and chunk.columns.num_rows:
+                    if chunk.columns.num_rows:
                         if not {*columns} <= {*chunk.columns.schema.names}:
                             return
                         yield chunk.columns
