@@ -14,6 +14,7 @@ from trilith.job.recipe.intercept import INTERCEPT
 from trilith.job.schema.problems import did_you_mean
 from trilith.model.features.numeric import Numeric
 from trilith.model.features.pair_counts import MOST_PAIRS, Buckets, Ids, PairCounts, PairsSection
+from trilith.model.label_shares import LabelShares
 from trilith.model.loss import NumericLoss
 
 if TYPE_CHECKING:
@@ -65,8 +66,8 @@ def with_pairs(
         (_alone(members[name]),) for name in singles[:_MOST_SINGLES]
     ]
     counted += [(members[one], members[other]) for one, other in pairs]
-    numeric = loss if isinstance(loss, NumericLoss) else None
-    if numeric:
+    shares = LabelShares(loss) if isinstance(loss, NumericLoss) else None
+    if shares:
         bucketed = [*((name,) for name in singles[:_MOST_SINGLES]), *pairs]
         finer = (
             tuple(_finer(members[name], bits) for name in key)
@@ -79,7 +80,7 @@ def with_pairs(
         {name: loss.heads.index(name) if loss.heads else 0 for name in loss.stacked_labels},
         features.dense_width,
         section.max_rows,
-        numeric,
+        shares,
     )
     with errors.located_at("pairs"):
         inputs = (*features.features, *counts.features)

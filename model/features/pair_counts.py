@@ -15,17 +15,15 @@ from trilith.model.features.enricher import Enriched, Keys
 from trilith.model.features.kernels.pair_counts import read_and_count, write_keys
 from trilith.model.features.statistic import CounterKey, Statistic
 from trilith.model.features.statistics import PAIR_SLOT
-from trilith.model.label_outliers import without_outliers
 from trilith.ps.state.label_counts import PAIRS, LabelCounts
 from trilith.ps.state.tables import state_table
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping
+    from collections.abc import Callable, Mapping
 
     from trilith.base.arrays import F32, I64, U64
     from trilith.model.features.enricher import Examples, Pull
     from trilith.model.features.statistic import Measure
-    from trilith.model.loss import NumericLoss
     from trilith.ps.table.spec import TableSpec
 
 # The number of pairs that are chosen automatically.
@@ -111,14 +109,14 @@ class PairCounts(CountingEnricher):
     """A component that counts labels by key, where a key has one member or two.
 
     labels: The column of each counted label, by its name. first: The dense column of the first input.
-    loss: The loss of the model's only label, if that is numeric.
+    shares: The conversion of the model's only label, if that is numeric (model.label_shares).
     """
 
     counted: tuple[tuple[Member, ...], ...]
     labels: Mapping[str, int] = field(hash=False)
     first: int
     max_rows: int
-    loss: NumericLoss | None = None
+    shares: Callable[[F32, Mapping[str, F32]], tuple[F32, F32]] | None = None
 
     table, expires, served_columns = PAIRS, False, ()
 
@@ -139,17 +137,17 @@ class PairCounts(CountingEnricher):
             PairCount(of, measure, (resolution + label).rstrip(" "))
             for label in self.labels
             for of, resolution in zip(keys, finer, strict=True)
-            for measure in (_OF_NUMBERS if self.loss else _MEASURES)
+            for measure in (_OF_NUMBERS if self.shares else _MEASURES)
         )
 
     @property
     def prior(self) -> float:
         """The argument of read_and_count()."""
-        return _PRIOR if self.loss else 0.0
+        return _PRIOR if self.shares else 0.0
 
     @property
     def needs_variables(self) -> bool:
-        return self.loss is not None
+        return self.shares is not None
 
     @cached_property
     def key_features(self) -> list[str]:
@@ -213,11 +211,8 @@ class PairCounts(CountingEnricher):
         batch, views = examples.batch, True if examples.views is None else examples.views[:, None]
         labels = np.asarray(batch.labels).reshape(batch.size, -1)[:, [*self.labels.values()]]
         weights = 1 if batch.weights is None else batch.weights[:, None]
-        if self.loss is not None:
-            known = self._known(self.loss, examples)
-            labels, pending = (
-                self.loss.shares(part, known) for part in (labels, np.zeros(1, np.float32))
-            )
+        if self.shares is not None:
+            labels, pending = self.shares(labels, examples.variables)
             views = True if examples.awaits_labels else views
             labels = np.where(views, labels, labels - pending)
         amounts = np.zeros((batch.size, self.width), np.float32)
@@ -225,15 +220,6 @@ class PairCounts(CountingEnricher):
         amounts[:, 2::2] = weights * np.nan_to_num(labels)
         amounts[:, :1] = amounts.any(axis=1, keepdims=True) * np.where(views, 1, _NEARLY_ZERO)
         return amounts
-
-    @staticmethod
-    def _known(loss: NumericLoss, examples: Examples) -> F32:
-        """Return the label statistics, which the first batch estimates from its own labels."""
-        known = examples.variables.get(loss.variable)
-        if known is not None and known[0] >= examples.batch.size:
-            return known
-        labels = without_outliers(np.asarray(examples.batch.labels))
-        return loss.known_for(labels[~np.isnan(labels)], known)
 
     def within(self, dense: F32) -> F32:
         return dense[:, self.first : self.first + len(self.features)]

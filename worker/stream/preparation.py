@@ -291,7 +291,7 @@ def _prepared(
             else None
         )
         # An unknown label counts as no click. A number has no such default.
-        blank = np.nan if features.pairs and features.pairs.loss else 0.0
+        blank = np.nan if features.pairs and features.pairs.shares else 0.0
         if seen is not None and labeled is not None:
             seen = _as_arrived(seen, labeled, good.event_ts_us, blank)
         if counters is not None and features.counts_actions:
