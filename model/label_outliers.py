@@ -102,13 +102,7 @@ def limit_outliers(
         margin = _GROSS * (high - low)
         is_gross = is_used & ((own < low - margin) | (own > high + margin))
         outliers = own[is_gross & is_new]
-        before = int(stored[0, _LIMITED])
-        if len(outliers) and (not before or len(str(before + len(outliers))) > len(str(before))):
-            logger.warning(
-                "the label %g is far outside all others, which lie between %g and %g, so training skips "
-                "it (%d so far); check the label column",
-                *(outliers[0], low, high, before + len(outliers)),
-            )
+        _report(outliers, int(stored[0, _LIMITED]), low, high)
         sample = np.append((is_new.sum(), len(outliers)), new)
         updates[extremes_name(label)] = sample.astype(np.float32)[None]
         # A model on top of a base model has no label statistics.
@@ -142,6 +136,17 @@ def are_gross(labels: F32) -> Bool:
     usual = without_outliers(labels)
     found: Bool = abs(labels - usual) > _GROSS * (np.fmax.reduce(usual) - np.fmin.reduce(usual))
     return found
+
+
+def _report(outliers: F32, before: int, low: float, high: float) -> None:
+    """Warn about the first outlier that is skipped, and again whenever their number gains a digit."""
+    total = before + len(outliers)
+    if total > before and (not before or len(str(total)) > len(str(before))):
+        logger.warning(
+            "the label %g is far outside all others, which lie between %g and %g, so training skips "
+            "it (%d so far); check the label column",
+            *(outliers[0], low, high, total),
+        )
 
 
 def _statistics(loss: Loss, extremes: F32, count: float) -> F32:

@@ -131,7 +131,7 @@ class EnrichingLearner(ForwardingLearner):
         needs_all: bool,
     ) -> tuple[Examples, int]:
         """Fill in stateful features and collect their updates. Return the examples and the latest event time."""
-        pulls = any(one.needs_variables for one in self._enrichers)
+        pulls = any(enricher.needs_variables for enricher in self._enrichers)
         examples = Examples.for_training(
             seen.batch,
             seen.groups,

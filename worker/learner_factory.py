@@ -140,22 +140,22 @@ class LearnerFactory:
         """Return the served model's log loss or squared error, or their geometric mean over several labels."""
         spec, lookups = self._settings.metrics, LookupBuilder(self._layout.tables)
         of_numbers, total = [one for _, one in spec.heads] or spec.of_numbers, np.zeros(1)
-        held = [one for one in batches if one.batch.size]
+        held = [part for part in batches if part.batch.size]
         limited = np.concatenate(
-            [labels_of(one.batch) for one in held] or [np.zeros(1, np.float32)]
+            [labels_of(part.batch) for part in held] or [np.zeros(1, np.float32)]
         )
         limited = np.apply_along_axis(without_outliers, 0, limited)  # or one outlier would decide
-        for one in held:
-            examples = Examples.for_training(one.batch, one.records.slate_starts, lookups=lookups)
+        for part in held:
+            examples = Examples.for_training(part.batch, part.records.slate_starts, lookups=lookups)
             Enrichment(self._settings.enrichers).run(examples, client.pull)
             found = predicted(self._model, client, lookups, examples.enriched())
-            labels, limited = np.split(limited, [one.batch.size])
+            labels, limited = np.split(limited, [part.batch.size])
             likelihoods = np.where(labels > 0, found, 1 - found).clip(1e-7)
             losses = np.where(
                 of_numbers, np.square(found - labels, dtype=float), -np.log(likelihoods)
             )
             losses[np.isnan(found + labels)] = 0
-            counts = one.batch.example_counts(labels)
+            counts = part.batch.example_counts(labels)
             total = total + (losses.sum(axis=0) if counts is None else counts @ losses)
         return float(np.exp(np.log(total.clip(1e-30)).mean()))
 
