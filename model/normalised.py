@@ -148,7 +148,7 @@ class BaseRate:
         if inputs.batch.weights is not None and type(self._loss) is Loss:
             is_weighted |= inputs.batch.weights.max(initial=0) > 2
         if is_weighted and self._is_observed and inputs.dense[self._loss.variable][0] <= 0:
-            logits += _earlier_log_odds(inputs.batch)
+            logits += earlier_log_odds(inputs.batch)
         return logits
 
     def graph(self, scores: Value, dense: Mapping[str, F32]) -> Value:
@@ -170,15 +170,16 @@ class BaseRate:
         return {name: self._loss.observed(batch.labels, batch.weights, logits, inputs.dense[name])}
 
 
-def _earlier_log_odds(batch: Batch) -> F32:
+def earlier_log_odds(batch: Batch) -> F32:
     """Return for each example the log odds of the labels before it in the batch, with a prior of one label of 0.5.
 
     Per-example training starts from the same rates. A first batch that is predicted as one half would teach the
     weights the base rate a second time, and its heavy negatives would shrink their steps too far to recover soon.
     """
-    if batch.labels is None or batch.weights is None:
+    if batch.labels is None:
         return np.zeros(batch.size, np.float32)
-    counts = np.stack([batch.labels, 1 - batch.labels]).astype(np.float64) * batch.weights
+    counts = np.stack([batch.labels, 1 - batch.labels]).astype(np.float64)
+    counts *= 1 if batch.weights is None else batch.weights
     positives, negatives = np.cumsum(counts, axis=1) - counts + 0.5
     found: F32 = np.log(positives / negatives).astype(np.float32)
     return found

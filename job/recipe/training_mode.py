@@ -44,8 +44,6 @@ _BANDIT_EXAMPLES = 256
 _LAYER_BATCHES_LOG2, _LAYER_EXAMPLES_LOG2 = 10, 12
 # For per-example updates. Larger batches gain little more, and the prefetched ones take more memory (ADR 0102).
 _OF_EXAMPLES = Growth(16, 2)
-# A bandit predicts a whole batch before it trains, so a full first batch would dominate its progressive loss.
-_OF_BANDITS = Growth(0, 0, first=4)
 _LOCAL_ONLY = "per-example updates need one local shard"
 
 
@@ -71,12 +69,10 @@ def training_mode(
             if is_fresh or (settings.statistics and is_grouped):
                 log2 = first.bit_length() - 1
                 growth = Growth(log2 + _LAYER_BATCHES_LOG2, _LAYER_EXAMPLES_LOG2 - log2)
-        elif settings.model.adds_evidence:
-            growth = _OF_BANDITS
         elif per_example and _ignores_batches(given, features, tables):
             growth = _OF_EXAMPLES
     reason = "the job sets it" if settings.train.batch_size else "the default for this model"
-    reason += ", which grows in long streams" if growth and growth.most_doublings else ""
+    reason += ", which grows in long streams" if growth else ""
     size = Decision(first, reason, "train.batch_size")
     return TrainingMode(updates, size, grain.value, growth)
 

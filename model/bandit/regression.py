@@ -17,6 +17,7 @@ from trilith.model.bandit.kernels.posterior import BLOCK_ROWS, Terms, learn, pre
 from trilith.model.bandit.solved_heads import SolvedHeads
 from trilith.model.batch import Gradients
 from trilith.model.model import DenseShape
+from trilith.model.normalised import earlier_log_odds
 from trilith.model.scratch import SavedForward
 from trilith.ps.optimizers import Sgd
 
@@ -119,6 +120,9 @@ class BayesianRegression:
         cached = found.heads._replace(rows=slots[found.heads.rows])
         predict(*found._replace(heads=cached), self._predicted)
         logits: F32 = self._predicted[0].astype(np.float32)
+        if inputs.batch.labels is not None and not inputs.dense[WEIGHTS].any():
+            # One half for a whole first batch would dominate the metrics. Training does not read these logits.
+            return earlier_log_odds(inputs.batch)
         return logits
 
     def uncertainty(self) -> tuple[F64, F64]:

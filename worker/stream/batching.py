@@ -39,21 +39,14 @@ class Sizes(NamedTuple):
 
 
 class Growth(NamedTuple):
-    """A batch size that doubles after 2 ** `after` records, and again whenever their number has doubled.
-
-    first: If set, the size of the first batch. No later batch then has more records than precede it.
-    """
+    """A batch size that doubles after 2 ** `after` records, and again whenever their number has doubled."""
 
     after: int
     most_doublings: int
-    first: int | None = None
 
     def size_at(self, batch_size: int, place: int) -> int:
         """Return the size of the batch that begins after `place` records."""
-        size = batch_size << min((place >> self.after).bit_length(), self.most_doublings)
-        return (
-            size if self.first is None else min(size, 1 << max(place, self.first).bit_length() - 1)
-        )
+        return batch_size << min((place >> self.after).bit_length(), self.most_doublings)
 
 
 def batches_at_once(batch_size: int) -> int:
