@@ -151,7 +151,9 @@ class StackingStage(OutputStage):
             for chosen in ([*self._stacking.linear, *self._slopes], self._slopes)
         )
         stumps = min(max(int(_PER_TERM * len(linear)), _FEWEST_STUMPS), _MOST_STUMPS)
-        optimizer = StackedRegression(len(names), linear, stumps, self._link, slopes)
+        optimizer = StackedRegression(
+            len(names), linear, stumps, self._link, slopes, is_eager=bool(self.layout.paired)
+        )
         parts = (("", terms.INPUTS), *((name, 1) for name in names), ("stumps\t", optimizer.stumps))
         return {
             self.variable: DenseShape(optimizer.shape, parts=(parts, None), optimizer=optimizer)

@@ -158,7 +158,9 @@ class ExampleLearner(SynchronousLearner):
         if self._model.corrections:
             loss, inputs = self._loss, Inputs(batch, {}, {}, dense)
             logits = (loss.logits_of if isinstance(loss, NumericLoss) else log_odds)(predictions)
-            is_first = STACKING in dense and not dense[STACKING].any()
+            is_first = (
+                self._model.spec.layout.paired and STACKING in dense and not dense[STACKING].any()
+            )
             if is_first and store and examples.slates is None and batch.served is None:
                 logits = self._corrected_in_steps(logits, batch, store)
             else:

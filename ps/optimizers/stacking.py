@@ -80,6 +80,7 @@ class StackedRegression(SampleMerger):
     inputs: The number of inputs. linear: The indexes of the inputs that have a linear term.
     stumps: The number of stumps, which can use any input. link: How a label's mean depends on the logit.
     slopes: The linear inputs that are standardized numbers, on which the logit of a numeric label depends too.
+    is_eager: Whether to start with small steps and a wider prior. Pair counts gain from this, but statistics lose.
     """
 
     inputs: int
@@ -87,6 +88,7 @@ class StackedRegression(SampleMerger):
     stumps: int
     link: Link = "logit"
     slopes: tuple[int, ...] = ()
+    is_eager: bool = False
 
     name: ClassVar[str] = "stacked_regression"
 
@@ -106,7 +108,7 @@ class StackedRegression(SampleMerger):
         buffer = state[-len(samples) * BUFFERED :].reshape(-1, BUFFERED)
         while samples.shape[1]:
             filled, rounds = int(state[_FILLED]), int(state[_ROUNDS])
-            step = _step(state)
+            step = _step(state, is_eager=self.is_eager)
             end = min(filled + samples.shape[1], (filled // step + 1) * step)
             buffer[:, filled:end], samples = samples[:, : end - filled], samples[:, end - filled :]
             state[_FILLED] = end % BUFFERED
@@ -126,13 +128,13 @@ class StackedRegression(SampleMerger):
 
 def examples_until_step(state: F32) -> int:
     """Return a number of further examples before which a regression with this state does not change."""
-    step = min(_step(state), _STEPS[0])
+    step = min(_step(state, is_eager=True), _STEPS[0])
     return step - int(state[_FILLED]) % step
 
 
-def _step(state: F32) -> int:
+def _step(state: F32, *, is_eager: bool) -> int:
     """Return the number of examples in the current step."""
-    if not state[_ROUNDS] and state[_FILLED] < _STEPS[0]:
+    if is_eager and not state[_ROUNDS] and state[_FILLED] < _STEPS[0]:
         return FIRST_STEP
     return _STEPS[min(int(state[_ROUNDS]), len(_STEPS) - 1)]
 
@@ -151,6 +153,7 @@ class _Fit:
 
     def __init__(self, spec: StackedRegression, weights: F32, state: F32) -> None:
         self._variable, self._state, self._link = weights, state, spec.link
+        self._is_eager = spec.is_eager
         self._stumps = weights[INPUTS + spec.inputs :]
         self._linear = np.array([LOGIT, *(INPUTS + at for at in spec.linear)])
         self._rows = np.append(self._linear, np.arange(INPUTS + spec.inputs, len(weights)))
@@ -213,13 +216,15 @@ class _Fit:
         used = len(self._rows) if self._stumps[:, INPUT].any() else linear
         rows, matrix = self._rows[:used], self._moments[:used, :used].astype(np.float64)
         prior = _PER_VARIANCE * (matrix.diagonal() / max(mass, 1e-6) + _LEAST_VARIANCE)
-        prior *= min(linear / _MANY_TERMS, 1)
+        if self._is_eager:
+            prior *= min(linear / _MANY_TERMS, 1)
         prior[0], prior[linear:] = _OF_LOGIT, _OF_STUMP
         if self._link != "logit":
             prior[1:linear] *= _OF_COUNTS
             prior[self._slopes] = _OF_SLOPE
-        # A heavy-tailed prior: a term that has proved strong is shrunk less, as in one step of EM.
-        prior[1:] /= 1 + prior[1:] * self._variable[rows[1:], WEIGHT] ** 2
+        if self._is_eager:
+            # A heavy-tailed prior: a term that has proved strong is shrunk less, as in one step of EM.
+            prior[1:] /= 1 + prior[1:] * self._variable[rows[1:], WEIGHT] ** 2
         matrix[np.diag_indices_from(matrix)] += prior * self._noise
         self._variable[rows, WEIGHT] = np.linalg.solve(matrix, self._with_target[:used])
         mass += _OF_INTERCEPT * self._noise

@@ -1,5 +1,7 @@
 """The stacked regression finds the weights that a batch fit would, however its examples arrive."""
 
+from dataclasses import replace
+
 import numpy as np
 import pytest
 
@@ -132,7 +134,7 @@ def test_examples_that_an_earlier_release_buffered_are_fitted():
     weights, state = np.zeros(SPEC.shape, np.float32), np.zeros(SPEC.state_width(0), np.float32)
     state[0] = 200
     state[-len(samples) * BUFFERED :].reshape(-1, BUFFERED)[:, :200] = samples[:, :200]
-    SPEC.merge(weights, state, samples[:, 200:])
+    replace(SPEC, is_eager=True).merge(weights, state, samples[:, 200:])
     assert state[2] == pytest.approx(
         fitted(x, logits, labels).state.ravel()[2], rel=0.15
     )  # the curvatures
