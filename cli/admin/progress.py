@@ -47,14 +47,15 @@ def progress(what: str) -> Iterator[ProgressText]:
         return
     step, done = ProgressText(what), threading.Event()
     printer = threading.Thread(target=_print, args=(step, done), name="progress", daemon=True)
-    printer.start()
-    _current.append(step)
     try:
+        printer.start()  # it waits for the thread, so Ctrl-C can interrupt it
+        _current.append(step)
         yield step
     finally:
         _current.clear()
         done.set()
-        printer.join()
+        if printer.is_alive():
+            printer.join()
 
 
 def _print(step: ProgressText, done: threading.Event) -> None:
