@@ -42,7 +42,7 @@ _FILLED, _ROUNDS, _MASS, _TARGET, _HEAD = range(5)
 BUFFERED = 2_048
 # The examples per step, by the number of full buffers. Later steps change little, so they can be rare.
 _STEPS = (256,) * 2 + (512,) * 4 + (1_024,) * 10 + (2_048,)
-# The first of those steps is split, so that a small table is fitted too.
+# With `is_eager`, the first of those steps is split, so that a small table is fitted too.
 FIRST_STEP = 64
 # The number of examples after which old examples fade.
 _HORIZON = 3e5
@@ -57,7 +57,9 @@ _OF_SLOPE, _OF_COUNTS = 1.0, 2.0
 _MANY_TERMS = 64
 # A numeric label's priors grow with the running variance of its errors, which takes an unused cell of the variable.
 # Its lower bound keeps the priors above the rounding errors of the sums.
-_NOISE, _LEAST_NOISE, _LEAST_TRUST = (INTERCEPT, THRESHOLD), 0.01, 0.02
+_NOISE, _LEAST_NOISE = (INTERCEPT, THRESHOLD), 0.01
+# The smallest weight of a step whose errors are unusually large.
+_LEAST_TRUST = 0.02
 # An example asks to move its logit by at most this much. Without the limit, a rare label could cause overshoot.
 _LARGEST_MOVE = 5.0
 # A curvature is large if it exceeds the mean of its step by this factor.

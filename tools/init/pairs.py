@@ -63,7 +63,7 @@ def select_pairs(
             boundaries[name] = edges
     if all_fit:
         return {"boundaries": boundaries} if boundaries else "auto"
-    pairs = _best_pairs([one["name"] for one in entries], groups, _ranks(labels[rows]))
+    pairs = _best_pairs([entry["name"] for entry in entries], groups, _ranks(labels[rows]))
     boundaries = {name: boundaries[name] for pair in pairs for name in pair if name in boundaries}
     return {"of": [*map(list, pairs)], **({"boundaries": boundaries} if boundaries else {})}
 

@@ -73,7 +73,7 @@ def test_every_encoding_of_the_job_file_has_a_code() -> None:
 
 
 def test_random_rounding_is_the_same_on_every_replica_and_in_every_release():
-    def draw(fid, seen_s, column):
+    def uniform_of(fid, seen_s, column):
         """Compute the finalizer of SplitMix64, without its last step."""
         golden, mask = 0x9E3779B97F4A7C15, 2**64 - 1
         mixed = (fid ^ seen_s * golden) + (column + 1) * golden & mask
@@ -82,7 +82,9 @@ def test_random_rounding_is_the_same_on_every_replica_and_in_every_release():
 
     ids, weights = range(0, 2**64, 2**58 + 12_345), np.full((64, 2), 0.5 * 2.0**-13, np.float32)
     steps = Encoding.Q2_13.encode(weights, fids(*ids), np.full(64, 7, np.uint32)).view(np.int16)
-    assert steps.tolist() == [[draw(fid, 7, column) >= 0.5 for column in range(2)] for fid in ids]
+    assert steps.tolist() == [
+        [uniform_of(fid, 7, column) >= 0.5 for column in range(2)] for fid in ids
+    ]
 
 
 def test_encoded_weights_use_their_whole_range():
