@@ -12,6 +12,7 @@ import os
 
 os.environ.setdefault("OPENBLAS_NUM_THREADS", "1")
 
+import importlib
 import json
 import tempfile
 import time
@@ -24,7 +25,6 @@ import numpy as np
 import pyarrow as pa
 
 from benchmarks.harness import finish, median, notify, parse_options, seconds
-from benchmarks.torch_deepfm import TorchDeepFm
 from benchmarks.train import CATEGORIES, DIM, HIDDEN, NUMBERS, write_log
 from trilith.base.clock import SystemClock
 from trilith.base.machine import available_cpus
@@ -46,6 +46,7 @@ EXAMPLES = Path(__file__).parents[1] / "examples"
 BUILT_IN = {"kind": "deepfm", "dim": DIM, "hidden": HIDDEN}
 MODULE = {"kind": "torch", "module": "rankers:DeepFm", "dim": DIM, "arguments": {"hidden": HIDDEN}}
 POINTS, CANDIDATES = 4, 100
+_PLAIN_ROWS = 1 << 20
 
 
 def plan_of(arrow: Path, records: int, batch_size: int, model: dict[str, Any]) -> Plan:
@@ -93,6 +94,46 @@ def learned(plan: Plan) -> tuple[float, Any, int]:
     )
 
 
+def plain_loop_s(arrow: Path, batch_size: int, threads: int, *, bags: bool) -> float:
+    """Return the seconds of one pass of the same model in a plain PyTorch loop, with IDs hashed into one table."""
+    torch: Any = importlib.import_module("torch")
+    nn = torch.nn
+    torch.set_num_threads(threads)
+    torch.sparse.check_sparse_tensor_invariants.disable()
+    kind = partial(nn.EmbeddingBag, mode="sum") if bags else nn.Embedding
+    table, linear = kind(_PLAIN_ROWS, 1 + DIM, sparse=True), nn.Linear(len(NUMBERS), 1)
+    nn.init.normal_(table.weight, 0.0, 0.01)
+    mlp = nn.Sequential(
+        *(nn.Linear(len(CATEGORIES) * DIM + len(NUMBERS), HIDDEN[0]), nn.ReLU()),
+        *(nn.Linear(*HIDDEN), nn.ReLU(), nn.Linear(HIDDEN[1], 1, bias=False)),
+    )
+    optimizers = (
+        torch.optim.Adagrad(table.parameters(), 0.05, initial_accumulator_value=0.1),
+        torch.optim.Adam([*linear.parameters(), *mlp.parameters()], 1e-3, fused=True),
+    )
+    began_s = time.perf_counter()
+    with pa.memory_map(str(arrow)) as file:
+        log = pa.ipc.open_file(file).read_all()
+        fids, counts, clicks = (
+            np.stack([log[name].to_numpy() for name in names], axis=1)
+            for names in (CATEGORIES, NUMBERS, ["click"])
+        )
+    hashed = fids.astype(np.int64) * 0x9E3779B1 + np.arange(len(CATEGORIES)) * 0x13C6EF37
+    arrays = hashed % _PLAIN_ROWS, np.log1p(counts, dtype=np.float32), clicks.astype(np.float32)
+    batches = (torch.from_numpy(array).split(batch_size) for array in arrays)
+    for ids, numbers, labels in zip(*batches, strict=True):
+        rows = table(ids.reshape(-1, 1)).view(*ids.shape, -1)
+        weights, vectors = rows[:, :, :1], rows[:, :, 1:]
+        pairs = 0.5 * (vectors.sum(1).square().sum(1) - vectors.square().sum((1, 2)))
+        deep = mlp(torch.cat([vectors.flatten(1), numbers], 1))
+        logits = linear(numbers) + weights.sum(1) + pairs[:, None] + deep
+        nn.functional.binary_cross_entropy_with_logits(logits, labels, reduction="sum").backward()
+        for optimizer in optimizers:
+            optimizer.step()
+            optimizer.zero_grad()
+    return time.perf_counter() - began_s
+
+
 def compare_learning(arrow: Path, records: int, batch_size: int, rounds: int) -> Figures:
     """In turn, on one thread and on all."""
     job = partial(plan_of, arrow, records, batch_size)
@@ -102,9 +143,7 @@ def compare_learning(arrow: Path, records: int, batch_size: int, rounds: int) ->
         ratios = []
         for _ in range(rounds):
             plain_s = min(
-                TorchDeepFm(
-                    CATEGORIES, NUMBERS, DIM, HIDDEN, threads or available_cpus(), bags=bags
-                ).run(arrow, records, batch_size)[0]
+                plain_loop_s(arrow, batch_size, threads or available_cpus(), bags=bags)
                 for bags in (True, False)
             )
             own_s, curve, expired = learned(job({**MODULE, "threads": threads}))

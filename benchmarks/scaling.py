@@ -1,22 +1,24 @@
 """Measure training speed, CPU time, memory and log loss by workers and shards, in one process and on Ray.
 
     python -m benchmarks.scaling                                 all default rows, on a synthetic log
-    python -m benchmarks.scaling core-1x1 local-2x1 torch-1024   only these rows
+    python -m benchmarks.scaling core-1x1 local-2x1              only these rows
     python -m benchmarks.scaling ray-8x2-statistics --log FOLDER
+    python -m benchmarks.scaling local-1x1 ray-8x2 --examples 3000000    long enough to activate eight workers
 
 A row is one command that trains on the whole log:
 
     local-WxS   `trilith train` with W workers and S shards in one process
     core-WxS    the same, confined to one core
     ray-WxS     the same on a one-node Ray cluster on this machine, with the store that a cluster needs
-    torch-B     PyTorch's DeepFM of the default shape in two processes, with batches of B (benchmarks.hogwild)
 
-The suffix -statistics adds `statistics: auto`. Jobs use default settings, without the admin service and the status page.
+The suffix -statistics adds `statistics: auto`. Jobs use default settings, without the admin service and the status page,
+and with about 16 metrics windows. The synthetic log is that of benchmarks.interactions, with 10 ID columns.
 
 examples_per_s, cpu_us: the speed, and the CPU microseconds per example, during the training time that the command reports.
 On Ray, that time begins when the shards are ready, so it can include the end of the workers' startup.
 startup_cpu_s: the CPU seconds before and after that time. total_cpu_us and total_s include startup and shutdown.
-peak_mb: the highest sampled memory. log_loss: the progressive log loss.
+peak_mb: the highest sampled memory. active: the most workers that were active at once.
+log_loss: the progressive log loss. late_log_loss: the same in the last quarter of the metrics windows.
 CPU time and memory cover all processes, including Ray's. Starting the cluster itself is not counted.
 """
 
@@ -36,14 +38,13 @@ from itertools import groupby
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-import pyarrow as pa
+import numpy as np
 import pyarrow.parquet as pq
 
 from benchmarks.harness import check_installed, notify
-from benchmarks.hogwild import LABEL, TIME, id_columns, partitions_of
+from benchmarks.interactions import LABEL, TIME, click_log
 from benchmarks.usage import Usage
 from tests.home import use_temporary_home
-from trilith.ingest.sources.synthetic import WideStreamSpec, WideSyntheticClicks
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
@@ -60,10 +61,10 @@ _JOBS = (
     "ray-2x1",
     "ray-8x2",
 )
-ROWS = ("torch-1024", *(job + suffix for job in _JOBS for suffix in ("", "-statistics")))
-QUICK_ROWS = ("torch-1024", "core-1x1", "local-2x2-statistics", "ray-2x1")
+ROWS = tuple(job + suffix for job in _JOBS for suffix in ("", "-statistics"))
+QUICK_ROWS = ("core-1x1", "local-2x2-statistics", "ray-2x1")
 EXAMPLES, QUICK_EXAMPLES, _WARM_UP_EXAMPLES = 2_000_000, 20_000, 5_000
-_TIMEOUT_S = 3_600.0
+_PARTITIONS, _WINDOWS, _TIMEOUT_S = 8, 16, 3_600.0
 # The columns of the report, with their decimal places.
 _COLUMNS = {
     "examples_per_s": 0,
@@ -72,26 +73,25 @@ _COLUMNS = {
     "startup_cpu_s": 1,
     "total_s": 1,
     "peak_mb": 0,
+    "active": 0,
     "log_loss": 5,
+    "late_log_loss": 5,
 }
 
 
 @dataclass(frozen=True, slots=True)
 class Row:
-    """One command to measure. `batch_size` applies only to PyTorch, and the other settings only to Trilith."""
+    """One command to measure."""
 
     name: str
     runner: str
     workers: int = 1
     shards: int = 1
     statistics: bool = False
-    batch_size: int | None = None
 
 
 def parse_row(name: str) -> Row:
     """Return the row with this name. Raises ArgumentTypeError."""
-    if found := re.fullmatch(r"torch-([1-9]\d*)", name):
-        return Row(name, "torch", batch_size=int(found[1]))
     if found := re.fullmatch(r"(local|core|ray)-([1-9]\d*)x([1-9]\d*)(-statistics)?", name):
         return Row(name, found[1], int(found[2]), int(found[3]), bool(found[4]))
     raise argparse.ArgumentTypeError(f"unknown row {name}; examples are {', '.join(QUICK_ROWS)}")
@@ -99,21 +99,23 @@ def parse_row(name: str) -> Row:
 
 def write_log(folder: Path, examples: int) -> Path:
     """Write a log with 8 partitions, 10 ID columns and 10,000 events per second, and return its folder."""
-    spec = WideStreamSpec(
-        records=examples,
-        partitions=8,
-        records_per_s=10_000.0,
-        n_categorical=10,
-        n_numeric=0,
-        max_cardinality=500_000,
-    )
-    source = WideSyntheticClicks(spec)
-    for name in source.partitions()[:examples]:
-        log = pa.Table.from_batches([chunk.columns for chunk in source.read(name, 0)])
-        columns: dict[str, Any] = {one: log[one] for one in log.column_names if one.startswith("C")}
-        columns |= {TIME: log["event_ts_us"].to_numpy() / 1e6, LABEL: log["click"]}
-        pq.write_table(pa.table(columns), folder / f"{name}.parquet")
+    log = click_log(examples, ids=10, counts=0)
+    for number in range(min(_PARTITIONS, examples)):
+        partition = log.take(np.arange(number, examples, _PARTITIONS))
+        pq.write_table(partition, folder / f"part-{number}.parquet")
     return folder
+
+
+def id_columns(log: Path) -> list[str]:
+    """Return the names of all columns except the time and the label."""
+    names = pq.read_schema(min(log.glob("*.parquet"))).names
+    return [name for name in names if name not in (TIME, LABEL)]
+
+
+def span_s(log: Path) -> int:
+    """Return the seconds between the log's first and last event."""
+    times = [pq.read_table(file, columns=[TIME])[TIME].to_numpy() for file in log.glob("*.parquet")]
+    return int(np.ptp(np.concatenate(times)))
 
 
 @contextmanager
@@ -134,13 +136,6 @@ def ray_cluster(rows: Sequence[Row]) -> Iterator[str]:
 
 def command_of(row: Row, log: Path, model: str, result: Path) -> list[str]:
     """Return the command of a row. Its job file and store are in the folder of `result`."""
-    if row.runner == "torch":
-        return [
-            sys.executable,
-            "-m",
-            "benchmarks.hogwild",
-            *map(str, (log, row.batch_size, result)),
-        ]
     job: dict[str, Any] = {
         "job": "scaling",
         "source": {"format": "parquet", "path": str(log / "*.parquet")},
@@ -148,6 +143,7 @@ def command_of(row: Row, log: Path, model: str, result: Path) -> list[str]:
         "label": {"column": LABEL},
         "features": [{"name": name, "kind": "categorical"} for name in id_columns(log)],
         "model": {"kind": model},
+        "train": {"metrics": {"window": f"{span_s(log) // _WINDOWS + 1}s"}},
         "admin": "off",
         "status_page": "off",
     }
@@ -155,7 +151,7 @@ def command_of(row: Row, log: Path, model: str, result: Path) -> list[str]:
     if row.runner == "ray":
         job |= {"cluster": size, "store": {"url": str(result.with_name("store"))}}
     else:
-        job["train"] = size
+        job["train"] |= size
     if row.statistics:
         job["statistics"] = "auto"
     file = result.with_name("job.yaml")
@@ -181,7 +177,11 @@ def measure(row: Row, log: Path, model: str, *flags: str) -> Figures:
         usage, started_s = Usage(), time.monotonic()
         output = usage.run(command, _TIMEOUT_S)
         total_s, result = time.monotonic() - started_s, json.loads(file.read_text())
-    began_s = result["began_s"] if row.runner == "torch" else training_start_s(output)
+    began_s, windows = training_start_s(output), result["windows"]
+    late = windows[3 * len(windows) // 4 :]
+    late_examples = sum(window["examples"] for window in late)
+    # The job logs this only if some workers are idle at some time.
+    active = re.findall(r"active workers: (\d+)", output)
     examples, cpu_s = result["examples"], usage.cpu_s(began_s, began_s + result["elapsed_s"])
     return {
         "examples": examples,
@@ -191,13 +191,16 @@ def measure(row: Row, log: Path, model: str, *flags: str) -> Figures:
         "startup_cpu_s": usage.cpu_s() - cpu_s,
         "total_s": total_s,
         "peak_mb": usage.peak_bytes / 1e6,
+        "active": max(map(int, active), default=row.workers),
         "log_loss": result["log_loss"],
+        "late_log_loss": sum(window["log_loss"] * window["examples"] for window in late)
+        / late_examples,
     }
 
 
 def warm_up(rows: Sequence[Row], log: Path, model: str) -> None:
     """Run each kind of job briefly, so that compiling its kernels does not count as startup."""
-    kinds = {(row.statistics, row.shards > 1): row for row in rows if row.runner != "torch"}
+    kinds = {(row.statistics, row.shards > 1): row for row in rows}
     for row in kinds.values():
         local = replace(row, runner="local", workers=1)
         measure(local, log, model, "--max-examples", str(_WARM_UP_EXAMPLES))
@@ -241,9 +244,9 @@ def main() -> None:
     add("--json", type=Path, metavar="FILE", help="write the results to this JSON file")
     options = parser.parse_args()
     rows = options.rows or [*map(parse_row, QUICK_ROWS if options.quick else ROWS)]
-    if options.log and not partitions_of(options.log):
+    if options.log and not any(options.log.glob("*.parquet")):
         parser.error(f"{options.log} has no *.parquet files")
-    check_installed(sorted({row.runner for row in rows} & {"torch", "ray"}))
+    check_installed(sorted({row.runner for row in rows} & {"ray"}))
     use_temporary_home()
     os.environ["TRILITH_LOG"] = "json"
     with tempfile.TemporaryDirectory(prefix="trilith-") as folder:

@@ -1,4 +1,4 @@
-"""Compare training speed: logistic regression with Vowpal Wabbit (VW) and River, and DeepFM with PyTorch.
+"""Compare training speed: logistic regression with Vowpal Wabbit (VW) and River, and DeepFM by batch size.
 
     python -m benchmarks.train [--quick] [--json FILE]      (needs the bench extra)
 
@@ -11,7 +11,6 @@ batch size, and lr_one_thread_vs_vw reads and trains on one thread.
 fm_example_vs_vw, fm_example_one_thread_vs_vw: the same for a per-example factorization machine of dimension 8, relative to
 VW's fastest equivalent (--rank 8 over all field pairs). Each uses its default optimizer.
 deepfm_batch64_vs_batch4096: DeepFM's speed at batch size 64, relative to 4,096.
-deepfm_vs_torch: DeepFM's single-threaded speed at batch size 4,096, relative to benchmarks.torch_deepfm.
 """
 
 from __future__ import annotations
@@ -27,9 +26,8 @@ from typing import TYPE_CHECKING, Any
 
 import pyarrow as pa
 
-from benchmarks import torch_deepfm
 from benchmarks.commands import Train, VowpalWabbit, write_for_vw
-from benchmarks.harness import finish, median, medians, notify, parse_options
+from benchmarks.harness import finish, medians, notify, parse_options
 from trilith.base.clock import SystemClock
 from trilith.ingest.sources.columnar import ArrowReader
 from trilith.ingest.sources.file_source import FileSource
@@ -243,38 +241,20 @@ def run_ours(
 
 
 def compare_deepfm(arrow: Path, records: int, rounds: int) -> Figures:
-    """DeepFM in batches of 4,096, of 64, and in PyTorch where that is installed; in turn."""
-    figures: Figures = {}
-    each_s: dict[str, list[float]] = {"batch4096": [], "batch64": []}
-    if torch_deepfm.is_installed():
-        each_s["torch"] = []
-    else:
-        notify("deepfm_vs_torch is skipped: torch is not installed (make bench installs it)")
+    """Measure DeepFM in batches of 4,096 and of 64, in alternating rounds."""
+    found = []
     for number in range(rounds):
-        for name, found in each_s.items():
-            # Of the slower ones fewer examples.
-            n = records if name == "batch4096" else records // 4
-            if name == "torch":
-                model = torch_deepfm.TorchDeepFm(CATEGORIES, NUMBERS, DIM, HIDDEN)
-                elapsed_s, loss = model.run(arrow, n, 4_096)
-            else:
-                size = int(name.removeprefix("batch"))
-                elapsed_s, metrics = run_ours(arrow, deepfm_learner(), n, size)
-                loss = metrics.totals().log_loss or float("nan")
-                figures[f"deepfm_auc_{name}"] = metrics.totals().auc or float("nan")
-            found.append(elapsed_s / n)
-            figures[f"deepfm_log_loss_{name}"] = loss
-        rates = ", ".join(f"{name} {1 / found[-1]:,.0f}" for name, found in each_s.items())
-        notify(f"deepfm, round {number + 1}: {rates} examples/s")
-    large = each_s["batch4096"]
-    figures["deepfm_examples_per_s"] = 1 / median(large)
-    for name, found in each_s.items():
-        ratios = [a / b for a, b in zip(large, found, strict=True)]
-        if name == "batch64":
-            figures["deepfm_batch64_vs_batch4096"] = median(ratios)
-        elif name == "torch":
-            figures["deepfm_vs_torch"] = median([1 / ratio for ratio in ratios])
-    return figures
+        figures: Figures = {}
+        rates = {}
+        for size, examples in ((4_096, records), (64, records // 4)):
+            elapsed_s, metrics = run_ours(arrow, deepfm_learner(), examples, size)
+            rates[size], totals = examples / elapsed_s, metrics.totals()
+            figures[f"deepfm_auc_batch{size}"] = totals.auc or float("nan")
+            figures[f"deepfm_log_loss_batch{size}"] = totals.log_loss or float("nan")
+        notify(f"deepfm, round {number + 1}: {rates[4_096]:,.0f} and {rates[64]:,.0f} examples/s")
+        figures["deepfm_examples_per_s"] = rates[4_096]
+        found.append(figures | {"deepfm_batch64_vs_batch4096": rates[64] / rates[4_096]})
+    return medians(found)
 
 
 def run_river(arrow: Path, records: int) -> tuple[float, float]:
