@@ -1,6 +1,6 @@
 """Measure the CPU time and bytes of one example, call, row and parameter, for benchmarks.sizing.
 
-A real worker trains the job of benchmarks.cluster on real shard servers in another process, over gRPC on loopback.
+A real worker trains the job of benchmarks.cluster on real shard servers in another process, over loopback.
 """
 
 from __future__ import annotations
@@ -166,14 +166,18 @@ class _Training:
             self.stop.set()
 
     def counting(self, name: str) -> Any:
-        """Return a patch that counts the bytes of one kind of message, and the rows of pulls."""
+        """Return a patch that counts the array bytes of one kind of message, and the rows of pulls."""
         original: Callable[..., Any] = getattr(messages, name)
 
         def counted(*args: Any, **named: Any) -> Any:
             result = original(*args, **named)
-            self.counts[0] += len(result if name.endswith("request") else args[0])
+            if name.endswith("request"):
+                arrays = result[1][1::2]
+            else:
+                arrays = [*result.rows.values(), *result.dense.values()]
+            self.counts[0] += sum(array.nbytes for array in arrays)
             if name == "pull_request":
-                self.counts[1] += sum(map(len, args[1].values()))
+                self.counts[1] += sum(map(len, args[0].values()))
             return result
 
         return mock.patch.object(messages, name, counted)

@@ -2,8 +2,7 @@
 
 By default, gRPC gives each call a thread that then waits for the request. That adds two thread switches per
 call, up to 10 % of its time, and ties up a thread for each slow client. Rejections need a thread too. The
-public API offers no alternative, so servers receive requests themselves and run their own event loop. Streams
-to shards send and receive in one operation, which saves most of their thread switches (ADR 0125).
+public API offers no alternative, so servers receive requests themselves and run their own event loop.
 
 Any grpcio release may break this, so each process first makes a few test calls (private_api_works). If
 they fail, it logs a warning and falls back to the public API.
@@ -24,7 +23,7 @@ import grpc
 from trilith.base.rpc.call_threads import CallThreads, ScheduledCall
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
+    from collections.abc import Callable
 
 logger = logging.getLogger(__name__)
 
@@ -43,7 +42,6 @@ def _imported(name: str) -> Any:
 
 
 _server, _cygrpc = _imported("grpc._server"), _imported("grpc._cython.cygrpc")
-_channel = _imported("grpc._channel")
 
 
 class NewCall:
@@ -114,52 +112,6 @@ class NewCall:
         """Return a function that runs the handler with the given request, in any thread."""
         work, event, state, behavior, _, *rest = self._args
         return partial(self._run, work, event, state, behavior, lambda: request, *rest)
-
-
-def start_round_trip(call: Any, request: bytes, received: Callable[[bytes | None], None]) -> None:
-    """Send a request on a client's idle bidirectional stream.
-
-    received: Gets the response, or None if the call has ended. It runs in gRPC's thread, and must not raise.
-    """
-    state, operations = call._state, _send_and_receive(request)  # noqa: SLF001
-    update_state = _channel._event_handler(state, None)  # noqa: SLF001
-
-    def finished(event: Any) -> Any:
-        is_last = update_state(event)
-        response, state.response = state.response, None
-        received(response)
-        return is_last
-
-    with state.condition:
-        if state.code is None and call._call.operate(operations, finished):  # noqa: SLF001
-            state.due.update(one.type() for one in operations)
-            return
-    received(None)
-
-
-def respond_and_receive(context: Any, response: bytes) -> bytes | None:
-    """Send a response from a stream's handler, and return the next request, or None if the call has ended.
-
-    The handler must have sent its initial metadata.
-    """
-    state, token = context._state, _server._RECEIVE_MESSAGE_TOKEN  # noqa: SLF001
-    events: SimpleQueue[Any] = SimpleQueue()
-
-    def finished(event: Any) -> Any:
-        with state.condition:
-            events.put(event)
-            return _server._possibly_finish_call(state, token)  # noqa: SLF001
-
-    with state.condition:
-        if not context.is_active():
-            return None
-        context._rpc_event.call.start_server_batch(_send_and_receive(response), finished)  # noqa: SLF001
-        state.due.add(token)
-    return cast("bytes | None", events.get().batch_operations[1].message())
-
-
-def _send_and_receive(message: bytes) -> tuple[Any, Any]:
-    return _cygrpc.SendMessageOperation(message, 0), _cygrpc.ReceiveMessageOperation(0)
 
 
 class IdleWork(Protocol):
@@ -237,7 +189,7 @@ def _fault() -> str | None:
     pool: Any = _Trial(threads)
     try:
         server = grpc.server(pool, options=[("grpc.so_reuseport", 0)])
-        handlers = {"Echo": _ECHO, "Refuse": _REJECT, "Stream": _STREAM}
+        handlers = {"Echo": _ECHO, "Refuse": _REJECT}
         server.add_generic_rpc_handlers((grpc.method_handlers_generic_handler(_SERVICE, handlers),))
         port = server.add_insecure_port("127.0.0.1:0")
         start(server, pool)
@@ -256,12 +208,6 @@ def _fault() -> str | None:
         threads.shutdown()
 
 
-def _echo_twice(requests: Iterator[bytes], context: grpc.ServicerContext) -> Iterator[Any]:
-    context.send_initial_metadata(())
-    yield respond_and_receive(context, next(requests))
-
-
-_STREAM: grpc.RpcMethodHandler[Any, Any] = grpc.stream_stream_rpc_method_handler(_echo_twice)
 _ECHO: grpc.RpcMethodHandler[Any, Any] = grpc.stream_unary_rpc_method_handler(
     lambda request, _context: request
 )
@@ -301,11 +247,7 @@ class _Trial:
             if call.behavior is _REJECT.stream_unary and call.left_s > 0 and call.peer:
                 call.reject(_ENDS["Refuse"][1])
                 return None
-            if call.behavior is _echo_twice:
-                job.work = partial(run, *args)
-                self._arrived.append(job)
-            else:
-                call.receive(arrived, self._found.put)
+            call.receive(arrived, self._found.put)
         except Exception as error:  # noqa: BLE001  # it would end gRPC's thread
             self._found.put(error)
         return job
@@ -328,11 +270,3 @@ class _Trial:
                     raise ValueError(
                         f"the gRPC self-test call {method} returned the unexpected result {end}"
                     )
-            idle: Any = SimpleQueue()
-            stream: Any = channel.stream_stream(f"/{_SERVICE}/Stream")
-            call = stream(iter(idle.get, None))
-            call.add_done_callback(lambda _: idle.put(None))
-            for request in (b"first", b"second"):
-                start_round_trip(call, request, self._found.put)
-                if self._found.get(timeout=_TIMEOUT_S) != request:
-                    raise ValueError("the gRPC self-test stream did not echo its request")

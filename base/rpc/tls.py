@@ -6,19 +6,24 @@ such as midway through a copy. A client reads its files once, when it connects.
 
 from __future__ import annotations
 
+import os
+import ssl
 import threading
+from contextlib import contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
+from tempfile import TemporaryFile
 from typing import TYPE_CHECKING, Any
 
 import grpc
 
 from trilith.base.errors import SpecError
 from trilith.base.rpc.tracing import traced
+from trilith.base.system import has_memory_files, memory_file
 from trilith.base.watched_files import WatchedFiles
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Iterator, Sequence
 
 # The contents or the path of a PEM file.
 Pem = bytes | Path
@@ -85,6 +90,30 @@ def open_channel(
         options = (*options, ("grpc.ssl_target_name_override", tls.server_name))
     credentials = grpc.ssl_channel_credentials(ca, key, cert)
     return traced(grpc.secure_channel(target, credentials, options))
+
+
+def ssl_context(tls: Tls, *, is_server: bool) -> ssl.SSLContext:
+    """Return the context for one end of a connection without gRPC. Raises OSError for unusable PEM data."""
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER if is_server else ssl.PROTOCOL_TLS_CLIENT)
+    if tls.cert is not None and tls.key is not None:
+        with _path_of(tls.cert) as cert, _path_of(tls.key) as key:
+            context.load_cert_chain(cert, key)
+    if tls.ca is not None:
+        with _path_of(tls.ca) as ca:
+            context.load_verify_locations(ca)
+        context.verify_mode = ssl.CERT_REQUIRED
+    elif not is_server:
+        context.load_default_certs()
+    return context
+
+
+@contextmanager
+def _path_of(pem: Pem) -> Iterator[str]:
+    """Yield the path of a nameless file with the PEM data, because `ssl` reads keys only from files."""
+    with os.fdopen(memory_file("pem"), "w+b") if has_memory_files() else TemporaryFile() as file:
+        file.write(pem.read_bytes() if isinstance(pem, Path) else pem)
+        file.seek(0)
+        yield f"/dev/fd/{file.fileno()}"
 
 
 def _readable(read: Any) -> Any:

@@ -5,8 +5,7 @@ from __future__ import annotations
 from typing import Final
 
 SERVICE: Final = "trilith.ShardData"
-PULL: Final = "Pull"
-PUSH: Final = "Push"
+OPEN: Final = "Open"
 FENCE: Final = "Fence"
 POSITIONS: Final = "Positions"
 ALIGN: Final = "Align"
@@ -22,7 +21,7 @@ _KEEPALIVE_TIMEOUT_MS = 3_000
 # handshake with a busy process. A dead process on a live machine rejects connections immediately.
 CONNECT_MS: Final = _KEEPALIVE_MS + _KEEPALIVE_TIMEOUT_MS
 
-# The message size limit, enough for the rows of several million fids. Blocks are sent in pieces.
+# The size limit of a message or frame, enough for the rows of several million fids. Blocks are sent in pieces.
 MOST_BYTES: Final = 1 << 30
 
 _BOTH_ENDS: Final[tuple[tuple[str, int], ...]] = (

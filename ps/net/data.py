@@ -1,4 +1,4 @@
-"""The interface between the gRPC data service and the shard process behind it."""
+"""The interface between the data service and the shard process behind it."""
 
 from __future__ import annotations
 

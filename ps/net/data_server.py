@@ -1,14 +1,16 @@
-"""The gRPC server through which a shard serves weights, accepts gradients and streams model updates."""
+"""The server through which a shard serves weights, accepts gradients and streams model updates."""
 
 from __future__ import annotations
 
 import socket
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from typing import TYPE_CHECKING
 
 import grpc
 
 from trilith.base.allocator import keep_freed_memory
+from trilith.base.clock import SystemClock
 from trilith.base.contexts import Running
 from trilith.base.errors import SpecError
 from trilith.base.rpc.addresses import join_host_port
@@ -16,6 +18,7 @@ from trilith.base.rpc.listening import allow_more_files, max_connections, why_un
 from trilith.base.rpc.tls import server_credentials
 from trilith.ps.net.connection import SERVER_OPTIONS
 from trilith.ps.net.service import DataService
+from trilith.ps.net.stream_port import StreamPort
 
 if TYPE_CHECKING:
     from trilith.base.rpc.tls import Tls
@@ -30,7 +33,7 @@ _GRACE_S = 0.5
 
 
 class ShardDataServer(Running):
-    """The gRPC server for one shard's data. Start and stop it from a single thread."""
+    """A gRPC server and a StreamPort for one shard's data. Start and stop it from a single thread."""
 
     def __init__(
         self,
@@ -47,7 +50,7 @@ class ShardDataServer(Running):
                 "the data service's token must be non-empty printable ASCII, because it is sent in a "
                 "header"
             )
-        allow_more_files()  # each worker has its own connection
+        allow_more_files()  # each worker has its own connections
         self._tls = tls
         self._host = host
         self._requested_port = port
@@ -60,7 +63,8 @@ class ShardDataServer(Running):
                 ("grpc.max_allowed_incoming_connections", max_connections()),
             ),
         )
-        self._server.add_generic_rpc_handlers((DataService(data, token).handlers(),))
+        self._service = partial(DataService, data, token, tls)
+        self._streams: StreamPort | None = None
 
     @property
     def address(self) -> str:
@@ -89,6 +93,8 @@ class ShardDataServer(Running):
                 f"the data service's address {why_unavailable(self._host, self._requested_port, error)}; "
                 "use another port, or 0 for any free port"
             ) from error
+        self._streams = StreamPort(self._host, SystemClock())
+        self._server.add_generic_rpc_handlers((self._service(self._streams).handlers(),))
         self._server.start()
 
     def stop(self, grace_s: float = _GRACE_S) -> None:
@@ -97,4 +103,6 @@ class ShardDataServer(Running):
         The process cannot exit until its server is stopped.
         """
         self._server.stop(grace_s).wait(grace_s + 1.0)
+        if self._streams is not None:
+            self._streams.close()
         self._threads.shutdown(wait=False, cancel_futures=True)

@@ -14,7 +14,7 @@ from trilith.ps.alignment import Membership, Report, State, Window
 from trilith.ps.grpc_errors import error_of, facts_of
 from trilith.ps.messages import Origin, Pulled, Push, PushReceipt, RowGradients, StateUpdate
 from trilith.ps.net.selection import Selection
-from trilith.ps.net.wire import F32, U32, U64, Message, MessageKind, little, seal_message
+from trilith.ps.net.wire import Message, MessageKind, pack, seal_message
 from trilith.ps.store.rows import BUCKETS, BucketRange
 from trilith.ps.stream import Span
 
@@ -25,10 +25,10 @@ if TYPE_CHECKING:
     from trilith.base.errors import PsError
     from trilith.ps.block.block import Cursor
     from trilith.ps.block.fields import Fields
+    from trilith.ps.net.wire import ArrayMessage, Packed
     from trilith.ps.stream import Positions
 
-# A limit on the dimensions that a header may declare, far above any real model.
-_MAX_RANK = 32
+_MOST_FIELDS = 1 << 16
 _MOST_TICK = 1 << 62
 # A report has one tick for each power of two of its examples.
 _MAX_TICKS = 32
@@ -45,139 +45,128 @@ class TargetShard(NamedTuple):
     generation: int | None = None
 
 
-def pull_request(requested: TargetShard, fids: Mapping[str, arrays.U64], *, dense: bool) -> bytes:
+def open_request(requested: TargetShard) -> bytes:
+    """Encode a request for a connection, all of whose pushes and pulls address one shard."""
+    return seal_message(MessageKind.OPEN, [*requested])
+
+
+def read_open_request(data: bytes) -> TargetShard:
+    with Message(data, MessageKind.OPEN).reading(3) as head:
+        return _requested(head)
+
+
+def opened_response(port: int, ticket: bytes) -> bytes:
+    return seal_message(MessageKind.OPENED, [port, ticket])
+
+
+def read_opened_response(data: bytes) -> tuple[int, bytes]:
+    with _read_response(data, MessageKind.OPENED).reading(2) as head:
+        return head.integer(1, 65_535), head.octets()
+
+
+def pull_request(fids: Mapping[str, arrays.U64], *, dense: bool) -> Packed:
     """Encode a pull request for uint64[n] feature IDs by table. Raises ShapeError."""
-    arrays = []
-    for table, wanted in fids.items():
-        if wanted.ndim != 1:
-            raise ShapeError(
-                f"the fids of table {table!r} must be uint64[n], but have shape {list(wanted.shape)}"
-            )
-        arrays.append(little(wanted, U64, f"fids of table {table!r}"))
-    tables = [[table, wanted.size] for table, wanted in fids.items()]
-    return seal_message(MessageKind.PULL, [*requested, tables, dense], arrays)
+    return pack(MessageKind.PULL, (dense,), (fids,))
 
 
-def read_pull_request(data: bytes | memoryview) -> tuple[TargetShard, dict[str, arrays.U64], bool]:
-    message = Message(data, MessageKind.PULL)
-    with message.reading(5) as head:
-        requested = _requested(head)
-        fids: dict[str, arrays.U64] = {}
-        for entry in head.entries("tables", 2):
-            table = _new_name(entry, fids)
-            fids[table] = message.array(U64, entry.integer())
-        dense = head.flag()
-    return requested, fids, dense
+def read_pull_request(message: ArrayMessage) -> tuple[dict[str, arrays.U64], bool]:
+    _expect(message, MessageKind.PULL)
+    return message.groups[0], bool(message.numbers[0])
 
 
-def pulled_response(pulled: Pulled) -> bytes:
-    """Encode the weights that a shard returns to a worker. Raises ShapeError."""
-    tables, dense, arrays = [], [], []
-    for table, rows in pulled.rows.items():
-        if rows.ndim != 2:
-            raise ShapeError(
-                f"the rows of table {table!r} must have two dimensions, but have shape {list(rows.shape)}"
-            )
-        tables.append([table, *rows.shape])
-        arrays.append(little(rows, F32, f"rows of table {table!r}"))
-    for name, value in pulled.dense.items():
-        dense.append([name, list(value.shape)])
-        arrays.append(little(value, F32, f"dense variable {name!r}"))
-    return seal_message(MessageKind.PULLED, [tables, dense, pulled.versions], arrays)
+def pulled_response(pulled: Pulled) -> Packed:
+    """Encode the weights that one shard returns to a worker. Raises ShapeError."""
+    return pack(MessageKind.PULLED, pulled.versions or (-1,), (pulled.rows, pulled.dense))
 
 
-def read_pulled_response(data: bytes | memoryview) -> Pulled:
-    message = _read_response(data, MessageKind.PULLED)
-    with message.reading(3) as head:
-        rows: dict[str, arrays.F32] = {}
-        for entry in head.entries("tables", 3):
-            table = _new_name(entry, rows)
-            rows[table] = message.array(F32, entry.integer(), entry.integer())
-        dense, versions = _read_dense(message, head), head.inner("versions")
-        return Pulled(rows, dense, tuple(versions.integer() for _ in range(versions.length)))
+def read_pulled_response(message: ArrayMessage) -> Pulled:
+    _expect(message, MessageKind.PULLED)
+    rows, dense = message.groups
+    return Pulled(rows, dense, message.numbers if message.numbers[0] >= 0 else ())
 
 
-def push_request(requested: TargetShard, push: Push) -> bytes:
+def push_request(push: Push) -> Packed:
     """Encode a request that sends gradients to a shard. Raises ShapeError for inconsistent arrays."""
-    tables, dense, arrays = [], [], []
+    fids, grads, counts, projections, state_fids, state = {}, {}, {}, {}, {}, {}
     for table, part in push.rows.items():
-        rows = part.fids.size
-        shapes = (part.fids.shape, part.grads.shape[:1], part.counts.shape)
-        if part.grads.ndim != 2 or shapes != ((rows,),) * 3:
+        if not part.fids.shape == part.grads.shape[:1] == part.counts.shape:
             raise ShapeError(
                 f"table {table!r}: the shapes of fids {list(part.fids.shape)}, grads "
                 f"{list(part.grads.shape)} and counts {list(part.counts.shape)} do not match; pass "
                 "uint64[n], float32[n, width] and uint32[n]"
             )
-        tables.append([table, *part.grads.shape, part.projections is not None])
-        arrays += [
-            little(part.fids, U64, f"fids of table {table!r}"),
-            little(part.grads, F32, f"gradients of table {table!r}"),
-            little(part.counts, U32, f"counts of table {table!r}"),
-        ]
+        fids[table], grads[table], counts[table] = part.fids, part.grads, part.counts
         if part.projections is not None:
-            arrays.append(little(part.projections, F32, f"projections of table {table!r}"))
-    for name, grad in push.dense.items():
-        dense.append([name, list(grad.shape)])
-        arrays.append(little(grad, F32, f"gradient of dense variable {name!r}"))
+            projections[table] = part.projections
     for table, update in push.state.items():
         update.check(table)
-        arrays += [
-            little(update.fids, U64, f"fids of table {table!r}"),
-            little(update.rows, F32, f"state update of table {table!r}"),
-        ]
-    head = [
-        *requested,
-        [[span.partition, span.begin, span.end] for span in push.spans],
+        state_fids[table], state[table] = update
+    origin, ingest_us = push.origin, push.ingest_us
+    numbers: list[float] = [
         push.event_ts_us,
-        push.ingest_us,
+        ingest_us is not None,
+        ingest_us or 0,
         push.generation,
-        tables,
-        dense,
-        push.origin and [push.origin.versions[0], push.origin.weight, push.origin.fields],
-        [[table, *update.rows.shape] for table, update in push.state.items()],
     ]
-    return seal_message(MessageKind.PUSH, head, arrays)
+    numbers += (origin.versions[0], origin.fields, origin.weight) if origin else (0, 0, 0.0)
+    for span in push.spans:
+        numbers += span.begin, span.end
+    groups = fids, grads, counts, projections, push.dense, state_fids, state
+    return pack(MessageKind.PUSH, numbers, groups, tuple(span.partition for span in push.spans))
 
 
-def read_push_request(data: bytes | memoryview) -> tuple[TargetShard, Push]:
-    message = Message(data, MessageKind.PUSH)
-    with message.reading(11) as head:
-        requested = _requested(head)
-        spans = tuple(
-            Span(at.text(), at.integer(), at.integer()) for at in head.entries("spans", 3)
-        )
-        event_ts_us = head.time_us()
-        ingest_us = head.optional_time_us()
-        generation = head.integer()
-        rows: dict[str, RowGradients] = {}
-        for entry in head.entries("tables", 4):
-            table = _new_name(entry, rows)
-            n, width = entry.integer(), entry.integer()
-            rows[table] = RowGradients(
-                message.array(U64, n),
-                message.array(F32, n, width),
-                message.array(U32, n),
-                message.array(F32, n) if entry.flag() else None,
-            )
-        dense, origin = _read_dense(message, head), _origin(head)
-        state: dict[str, StateUpdate] = {}
-        for entry in head.entries("state tables", 3):
-            table, n, width = _new_name(entry, state), entry.integer(), entry.integer()
-            state[table] = StateUpdate(message.array(U64, n), message.array(F32, n, width))
-        return requested, Push(
-            spans, event_ts_us, ingest_us, generation, rows, dense, origin, state
-        )
+def read_push_request(message: ArrayMessage) -> Push:
+    """Decode a push. The shard checks the shapes of its arrays."""
+    _expect(message, MessageKind.PUSH)
+    event_ts_us, has_ingest, ingest_us, generation, version, fields, weight, *ends = message.numbers
+    fids, grads, counts, projections, dense, state_fids, state = message.groups
+    if not (min(generation, version) >= 0 and 0 <= fields <= _MOST_FIELDS and 0 <= weight <= 1):
+        raise CorruptMessageError("a push has an invalid fencing token or origin")
+    if not (
+        fids.keys() == grads.keys() == counts.keys() >= projections.keys()
+        and state_fids.keys() == state.keys()
+    ):
+        raise CorruptMessageError("a push lacks some arrays of a table")
+    try:
+        spans = tuple(map(Span, message.labels, ends[::2], ends[1::2]))
+    except ValueError as error:
+        raise CorruptMessageError(f"invalid push message: {error}") from error
+    rows, updates = {}, {}
+    for table, ids in fids.items():
+        rows[table] = RowGradients(ids, grads[table], counts[table], projections.get(table))
+    for table, ids in state_fids.items():
+        updates[table] = StateUpdate(ids, state[table])
+    origin = Origin((version,), weight, fields) if fields else None
+    ingest_us = ingest_us if has_ingest else None
+    return Push(spans, event_ts_us, ingest_us, generation, rows, dense, origin, updates)
 
 
-def receipt_response(receipt: PushReceipt) -> bytes:
-    fields = [receipt.applied, receipt.rows_created, receipt.rows_rejected]
-    return seal_message(MessageKind.RECEIPT, fields)
+def receipt_response(receipt: PushReceipt) -> Packed:
+    return pack(MessageKind.RECEIPT, (receipt.applied, receipt.rows_created, receipt.rows_rejected))
 
 
-def read_receipt_response(data: bytes | memoryview) -> PushReceipt:
-    with _read_response(data, MessageKind.RECEIPT).reading(3) as head:
-        return PushReceipt(head.flag(), head.integer(), head.integer())
+def read_receipt_response(message: ArrayMessage) -> PushReceipt:
+    _expect(message, MessageKind.RECEIPT)
+    applied, created, rejected = message.numbers
+    return PushReceipt(bool(applied), created, rejected)
+
+
+def packed_rejection(error: PsError) -> Packed:
+    """Encode the error that a shard sends instead of the response to a failed push or pull."""
+    kind, facts = facts_of(error)
+    return pack(MessageKind.REJECTION, (), labels=(kind, facts.decode()))
+
+
+def _expect(message: ArrayMessage, kind: MessageKind) -> None:
+    """Check a message's kind. Raise the error that a shard sent instead of a response."""
+    if message.kind == kind:
+        return
+    match message.labels:
+        case name, facts if message.kind == MessageKind.REJECTION and kind >= MessageKind.PULLED:
+            raise error_of(name, facts, facts.encode())
+    raise CorruptMessageError(
+        f"received a message of kind {message.kind}, expected {kind.name.lower()}"
+    )
 
 
 def fence_request(requested: TargetShard, owners: Mapping[str, int]) -> bytes:
@@ -316,7 +305,7 @@ def rejection(error: PsError) -> bytes:
     return seal_message(MessageKind.REJECTION, [kind, str(error), facts])
 
 
-def _read_response(data: bytes | memoryview, kind: MessageKind) -> Message:
+def _read_response(data: bytes, kind: MessageKind) -> Message:
     """Parse a response, or raise the error that was sent instead."""
     message = Message(data, kind, MessageKind.REJECTION)
     if message.kind is not MessageKind.REJECTION:
@@ -343,16 +332,6 @@ def _selection(head: Fields) -> Selection:
     return Selection(tuple(tables), BucketRange(first, buckets.integer(first, BUCKETS)))
 
 
-def _origin(head: Fields) -> Origin | None:
-    fields = head.optional_inner("origin")
-    if fields is None:
-        return None
-    version, weight = fields.integer(), fields.take()
-    if not isinstance(weight, float) or not 0 <= weight <= 1:
-        raise fields.malformed(f"has the weight {weight!r:.40}, expected a number from 0 to 1")
-    return Origin((version,), weight, fields.integer(least=1, most=1 << 16))
-
-
 def _membership(fields: Fields) -> Membership:
     names = fields.inner("partitions")
     return Membership(
@@ -363,23 +342,3 @@ def _membership(fields: Fields) -> Membership:
         fields.optional_integer(),
         fields.integer() / 1_000,
     )
-
-
-def _new_name(entry: Fields, before: Mapping[str, object]) -> str:
-    name = entry.text()
-    if name in before:
-        raise CorruptMessageError(f"a message contains the name {name!r} twice")
-    return name
-
-
-def _read_dense(message: Message, head: Fields) -> dict[str, arrays.F32]:
-    dense: dict[str, arrays.F32] = {}
-    for entry in head.entries("dense", 2):
-        name = _new_name(entry, dense)
-        shape = entry.inner("shape")
-        if shape.length > _MAX_RANK:
-            raise CorruptMessageError(
-                f"dense variable {name!r} has too many dimensions ({shape.length})"
-            )
-        dense[name] = message.array(F32, *(shape.integer() for _ in range(shape.length)))
-    return dense

@@ -1,39 +1,37 @@
-"""Send pushes and pulls to one shard in order, over a single bidirectional gRPC stream (ADR 0125).
+"""Send pushes and pulls to one shard in order, over a single connection (ADR 0134).
 
-Separate calls could run in any order on the server's threads, and a push that overtook another would leave a
-gap in the offsets. One round trip is in flight at a time, and the next one carries all queued requests.
+One round trip is in flight at a time, and the next one carries all queued requests. The thread that waits for
+a response reads it, so a round trip needs no thread switch.
 """
 
 from __future__ import annotations
 
 import threading
 from collections import deque
-from contextlib import suppress
+from contextlib import closing
 from dataclasses import dataclass
-from queue import SimpleQueue
 from typing import TYPE_CHECKING, Any, Generic, TypeVar
 
 import grpc
 
 from trilith.base.errors import CorruptMessageError, PsError
-from trilith.base.rpc.grpc_private import private_api_works, start_round_trip
-from trilith.ps.net.wire import split_messages
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
+    from collections.abc import Callable
 
     from trilith.base.clock import Clock
+    from trilith.ps.net.channel import Channel
+    from trilith.ps.net.wire import ArrayMessage, Packed
 
 T = TypeVar("T")
 
 
 @dataclass(slots=True)
 class PendingRequest(Generic[T]):
-    """A queued or sent request, with a deadline on the monotonic clock."""
+    """A queued or sent request."""
 
     stream: RequestStream
-    decode: Callable[[memoryview], T]
-    deadline_s: float
+    decode: Callable[[ArrayMessage], T]
     outcome: T | PsError | None = None
 
     def result(self) -> T:
@@ -44,45 +42,42 @@ class PendingRequest(Generic[T]):
 class RequestStream:
     """A thread-safe stream of requests. A rejection or a broken connection fails all pending requests.
 
-    open_stream: Starts the gRPC call.
-    named: Converts a gRPC error, or None for a timeout, to a PsError.
+    call: The gRPC call that lasts as long as the connection. Its keepalive pings detect a dead peer.
+    connect: Opens the connection, given the call's response.
+    named: Converts an error of the call or the connection, or None for a timeout, to a PsError.
     heard: Called after every response from the shard.
     """
 
     def __init__(
         self,
-        open_stream: Callable[[Iterator[bytes]], Any],
-        named: Callable[[grpc.RpcError | None], PsError],
+        call: Any,
+        connect: Callable[[bytes], Channel],
+        named: Callable[[grpc.RpcError | OSError | None], PsError],
         heard: Callable[[], None],
         clock: Clock,
+        deadline_s: float,
     ) -> None:
-        self._named = named
-        self._heard = heard
-        self._clock = clock
+        self._call, self._named, self._heard = call, named, heard
+        self._clock, self._deadline_s = clock, deadline_s
         self._changing = threading.Lock()
         self._changed = threading.Condition(self._changing)
-        self._arrived: deque[bytes] = deque()
         self._pending: deque[PendingRequest[Any]] = deque()
-        self._unsent: list[bytes] = []
-        self._is_in_flight = False
+        self._unsent: list[Packed] = []
+        self._channel: Channel | None = None
+        # While the stream is busy, one thread is connecting, sending or receiving, and must end by _due_s.
+        self._is_busy, self._due_s = True, 0.0
+        self._in_flight = 0
         self._error: PsError | None = None
-        # Requests pass through this queue only if gRPC's private API is unusable.
-        self._requests: SimpleQueue[bytes | None] = SimpleQueue()
-        self._is_direct = private_api_works()
-        self._call = open_stream(iter(self._requests.get, None))
-        self._call.add_done_callback(self._call_ended)
-        if not self._is_direct:
-            threading.Thread(target=self._collect, name="responses", daemon=True).start()
+        self._ended = threading.Event()
+        threading.Thread(target=self._run, args=(connect,), name="stream", daemon=True).start()
 
     @property
     def has_ended(self) -> bool:
         return self._error is not None
 
-    def add(
-        self, request: bytes, decode: Callable[[memoryview], T], deadline_s: float
-    ) -> PendingRequest[T]:
+    def add(self, request: Packed, decode: Callable[[ArrayMessage], T]) -> PendingRequest[T]:
         """Queue a request for the next flush()."""
-        pending = PendingRequest(self, decode, deadline_s)
+        pending = PendingRequest(self, decode)
         with self._changing:
             if self._error is None:
                 self._pending.append(pending)
@@ -92,78 +87,107 @@ class RequestStream:
         return pending
 
     def flush(self) -> None:
-        """Send the queued requests now, or once the round trip in flight has ended."""
+        """Send the queued requests now, or once the response in flight has been read."""
         with self._changing:
-            if self._is_in_flight or not self._unsent:
+            if self._is_busy or self._in_flight or not self._unsent:
                 return
-            requests, self._unsent, self._is_in_flight = self._unsent, [], True
-        if self._is_direct:
-            start_round_trip(self._call, b"".join(requests), self._received)
-        else:
-            self._requests.put(b"".join(requests))
+            requests, self._unsent, self._in_flight = self._unsent, [], len(self._unsent)
+            self._is_busy, self._due_s = True, self._clock.monotonic_s() + self._deadline_s
+        self._use(lambda channel: channel.send(requests))
 
     def wait_for(self, request: PendingRequest[T]) -> T:
         """Send a request if it is still queued, and wait for its response. A timeout ends the whole stream."""
         while request.outcome is None:
-            self.flush()
-            left_s = request.deadline_s - self._clock.monotonic_s()
             with self._changing:
-                is_in_time = any((self._arrived, request.outcome)) or self._changed.wait(left_s)
-                self._decode()
-            if self._error or not is_in_time:
-                self.end(self._error or self._named(None))
+                if request.outcome is not None:
+                    break
+                is_in_time = not self._is_busy or self._changed.wait(self._deadline_s)
+                if reads := request.outcome is None and self._in_flight and not self._is_busy:
+                    # A large response cannot arrive before it is read, so a late reader needs time.
+                    earliest_s = self._clock.monotonic_s() + self._deadline_s / 2
+                    self._is_busy, self._due_s = True, max(self._due_s, earliest_s)
+            if reads:
+                self._use(self._receive)
+            elif not is_in_time:
+                self._fail(None)
+            self.flush()
         if isinstance(request.outcome, PsError):
             raise request.outcome
         return request.outcome
 
-    def _decode(self) -> None:
-        """Decode the responses that have arrived, up to the first error. The caller holds the lock."""
-        try:
-            while self._arrived and self._error is None:
-                for response in split_messages(self._arrived.popleft()):
-                    if not self._pending:
-                        raise CorruptMessageError("the shard sent more responses than requests")
-                    self._pending[0].outcome = self._pending[0].decode(response)
-                    self._pending.popleft()
-        except PsError as error:
-            self._error = error
-
     def end(self, error: PsError) -> None:
         """End the stream and fail its pending requests, which may have taken effect anyway. Idempotent."""
         with self._changing:
-            self._decode()
             self._error = self._error or error
             self._unsent.clear()
             while self._pending:
                 self._pending.popleft().outcome = self._error
             self._changed.notify_all()
-        self._requests.put(None)
+        self._ended.set()
+        if self._channel is not None:
+            self._channel.interrupt()
         self._call.cancel()
 
-    def _collect(self) -> None:
-        with suppress(grpc.RpcError):  # _call_ended() reports it
-            for responses in self._call:
-                self._received(responses)
-        self._received(None)
+    def _fail(self, cause: grpc.RpcError | OSError | None) -> None:
+        # A rejection ends the call and the connection, but does not make the shard unavailable.
+        self.end(self._error or self._named(cause))
 
-    def _received(self, responses: bytes | None) -> None:
-        """Finish a round trip, and start the next one. None means that the call has ended."""
-        if responses is None:
-            self._call.add_done_callback(self._fail)
-            return
+    def _use(self, operation: Callable[[Channel], None]) -> None:
+        """Run an operation of the thread that made the stream busy. Any failure ends the stream."""
+        assert self._channel is not None  # noqa: S101  # the stream is busy until it has connected
+        try:
+            operation(self._channel)
+        except PsError as error:
+            self.end(error)
+        except OSError as error:
+            self._fail(error)
+        except BaseException:
+            self._fail(InterruptedError("the call was interrupted"))
+            raise
+        finally:
+            with self._changing:
+                self._is_busy = False
+                self._changed.notify_all()
+
+    def _receive(self, channel: Channel) -> None:
+        responses = channel.receive()
         self._heard()
         with self._changing:
-            self._arrived.append(responses)
-            self._is_in_flight = False
-            self._changed.notify_all()
-        self.flush()
+            if self._error is not None:
+                return
+            for response in responses[: self._in_flight]:
+                self._pending[0].outcome = self._pending[0].decode(response)
+                self._pending.popleft()
+            if len(responses) != self._in_flight:
+                raise CorruptMessageError(
+                    f"the shard sent {len(responses)} responses to {self._in_flight} requests"
+                )
+            self._in_flight = 0
 
-    def _call_ended(self, call: grpc.RpcError) -> None:
-        # The status can overtake a response in flight, which may be a rejection with a better reason.
-        if not self._is_in_flight:
-            self._fail(call)
+    def _run(self, connect: Callable[[bytes], Channel]) -> None:
+        """Connect, and then enforce deadlines until the stream ends. Runs in the stream's own thread."""
+        try:
+            channel = connect(next(self._call, b""))
+        except PsError as error:
+            self.end(error)
+        except grpc.RpcError as error:
+            self._fail(error)
+        else:
+            with closing(channel):
+                self._call.add_done_callback(self._fail)
+                with self._changing:
+                    self._channel, self._is_busy = channel, False
+                    self._changed.notify_all()
+                self.flush()
+                self._watch()
+                with self._changing:
+                    self._changed.wait_for(lambda: not self._is_busy)
 
-    def _fail(self, call: grpc.RpcError) -> None:
-        with self._changing:
-            self._decode()  # a rejection ends the call, but does not make the shard unavailable
-        self.end(self._error or self._named(call))
+    def _watch(self) -> None:
+        left_s = self._deadline_s
+        while not self._ended.wait(min(left_s, self._deadline_s / 2)):
+            with self._changing:
+                now_s = self._clock.monotonic_s()
+                left_s = self._due_s - now_s if self._is_busy else self._deadline_s
+            if left_s <= 0:
+                self._fail(None)

@@ -1,9 +1,9 @@
-"""The gRPC client for a shard in another process."""
+"""The client for a shard in another process."""
 
 from __future__ import annotations
 
+import socket
 import threading
-from functools import partial
 from queue import Empty, SimpleQueue
 from typing import TYPE_CHECKING, Any, TypeVar
 
@@ -18,11 +18,14 @@ from trilith.base.errors import (
     ShardUnavailableError,
     TokenRefusedError,
 )
+from trilith.base.rpc.addresses import host_of
+from trilith.base.rpc.listening import allow_more_files
 from trilith.base.rpc.metadata import credentials
 from trilith.base.rpc.tls import open_channel
 from trilith.ps.block.codec import decode_block
 from trilith.ps.handle import ShardHandle
 from trilith.ps.net import connection, messages
+from trilith.ps.net.channel import Channel
 from trilith.ps.net.messages import TargetShard
 from trilith.ps.net.pushes import RequestStream
 
@@ -37,6 +40,7 @@ if TYPE_CHECKING:
     from trilith.ps.messages import Pulled, Push, PushReceipt
     from trilith.ps.net.pushes import PendingRequest
     from trilith.ps.net.selection import Selection
+    from trilith.ps.net.wire import ArrayMessage, Packed
     from trilith.ps.stream import Positions
 
 T = TypeVar("T")
@@ -46,7 +50,7 @@ _BASE_STALL_S = 120.0
 
 
 class RemoteShard(ShardHandle):
-    """A thread-safe ShardHandle and block source for a remote shard, with its own connection.
+    """A thread-safe ShardHandle and block source for a remote shard, with its own connections.
 
     Calls raise the shard's errors, TokenRefusedError if the shard belongs to another job, and
     CorruptMessageError for an invalid response. They raise ShardUnavailableError on a timeout or a lost
@@ -71,6 +75,7 @@ class RemoteShard(ShardHandle):
         Creating a client also makes glibc keep freed memory for reuse (base.allocator).
         """
         keep_freed_memory()
+        allow_more_files()  # a worker has up to three connections to each shard
         self.address = address
         self.shard = shard
         self._where = f"shard {shard} at {address}"
@@ -78,11 +83,10 @@ class RemoteShard(ShardHandle):
         self._clock = clock
         self._deadline_s = deadline_s
         self._unavailable = False
-        self._metadata = credentials(token)
+        self._token, self._tls, self._metadata = token.encode(), tls, credentials(token)
         self._channel = open_channel(address, tls, connection.CLIENT_OPTIONS)
         unary, streamed = self._channel.unary_unary, self._channel.unary_stream
-        push: Any = self._channel.stream_stream(connection.path(connection.PUSH))
-        self._open_stream = partial(push, metadata=self._metadata)
+        self._open: Any = streamed(connection.path(connection.OPEN))
         self._fence: Any = unary(connection.path(connection.FENCE))
         self._positions: Any = unary(connection.path(connection.POSITIONS))
         self._align: Any = unary(connection.path(connection.ALIGN))
@@ -100,7 +104,7 @@ class RemoteShard(ShardHandle):
 
     def begin_pull(self, fids: Mapping[str, U64], *, dense: bool) -> PendingRequest[Pulled]:
         """Start fetching embeddings without waiting for them. Any number of fetches may be in flight."""
-        request = messages.pull_request(self._requested, fids, dense=dense)
+        request = messages.pull_request(fids, dense=dense)
         return self._send("training" if dense else "rows", request, messages.read_pulled_response)
 
     def begin_push(self, push: Push) -> PendingRequest[PushReceipt]:
@@ -108,7 +112,7 @@ class RemoteShard(ShardHandle):
 
         The arrays may be reused once this returns.
         """
-        request = messages.push_request(self._requested, push)
+        request = messages.push_request(push)
         return self._send("training", request, messages.read_receipt_response)
 
     def hold(self) -> None:
@@ -120,19 +124,31 @@ class RemoteShard(ShardHandle):
             stream.flush()
 
     def _send(
-        self, name: str, request: bytes, decode: Callable[[memoryview], T]
+        self, name: str, request: Packed, decode: Callable[[ArrayMessage], T]
     ) -> PendingRequest[T]:
         with self._changing:
             if self._closed:
                 raise self._gone("the client's connection to the shard was closed")
             stream = self._streams.get(name)
             if stream is None or stream.has_ended:
-                stream = RequestStream(self._open_stream, self._named, self._responded, self._clock)
-                self._streams[name] = stream
-        pending = stream.add(request, decode, self._clock.monotonic_s() + self._deadline_s)
+                call = self._open(messages.open_request(self._requested), metadata=self._metadata)
+                stream = self._streams[name] = RequestStream(
+                    call, self._connect, self._named, self._responded, self._clock, self._deadline_s
+                )
+        description, buffers = request
+        pending = stream.add((description, [b"".join(buffers)]), decode)
         if not self._is_holding:
             stream.flush()
         return pending
+
+    def _connect(self, opened: bytes) -> Channel:
+        (port, ticket), host = messages.read_opened_response(opened), host_of(self.address)
+        try:
+            with socket.create_connection((host, port), connection.CONNECT_MS / 1_000) as connected:
+                connected.sendall(ticket)
+                return Channel(connected.dup(), self._token, self._tls, host)
+        except OSError as error:
+            raise self._gone(f"cannot connect to its port {port} for training: {error}") from error
 
     def fence(self, owners: Mapping[str, int]) -> None:
         request = messages.fence_request(self._requested, owners)
@@ -229,11 +245,15 @@ class RemoteShard(ShardHandle):
             at += len(piece)
         return decode_block(data)
 
-    def _named(self, error: grpc.RpcError | None, deadline_s: float | None = None) -> PsError:
-        """Convert a gRPC error, or None for a timeout, to a PsError."""
+    def _named(
+        self, error: grpc.RpcError | OSError | None, deadline_s: float | None = None
+    ) -> PsError:
+        """Convert a gRPC or socket error, or None for a timeout, to a PsError."""
         deadline_s = self._deadline_s if deadline_s is None else deadline_s
         if error is None:
             return self._gone(f"no response within {deadline_s:g} s")
+        if isinstance(error, OSError):
+            return self._gone(str(error))
         # Every RpcError from a call is also a grpc.Call, which its type does not express.
         call: Any = error
         code: grpc.StatusCode = call.code()

@@ -1,27 +1,31 @@
-"""The gRPC handlers of the shard data service, which decode requests and encode responses or errors."""
+"""The handlers of the shard data service, which decode requests and encode responses or errors."""
 
 from __future__ import annotations
 
 import hmac
 import logging
+from contextlib import closing
 from typing import TYPE_CHECKING
 
 import grpc
 
 from trilith.base.errors import PsError, ShardFaultError
-from trilith.base.rpc.grpc_private import private_api_works, respond_and_receive
 from trilith.base.rpc.metadata import bearer_token
 from trilith.ps.net import connection, messages
+from trilith.ps.net.channel import Channel
 from trilith.ps.net.selection import SelectionCache, selected
-from trilith.ps.net.wire import is_pull, split_messages
+from trilith.ps.net.wire import is_pull
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
+    from trilith.base.rpc.tls import Tls
     from trilith.ps.block.block import Block
     from trilith.ps.net.data import Call, ShardData
     from trilith.ps.net.messages import TargetShard
     from trilith.ps.net.selection import Selection
+    from trilith.ps.net.stream_port import StreamPort
+    from trilith.ps.net.wire import ArrayMessage, Packed
 
 logger = logging.getLogger(__name__)
 
@@ -36,11 +40,10 @@ _LONGEST_READ_S = 20.0
 class DataService:
     """A thread-safe gRPC service that forwards calls to a ShardData."""
 
-    def __init__(self, data: ShardData, token: str) -> None:
-        self._data = data
+    def __init__(self, data: ShardData, token: str, tls: Tls | None, port: StreamPort) -> None:
+        self._data, self._tls, self._port = data, tls, port
         self._token = token.encode()
         self._selections = SelectionCache()
-        self._is_direct = private_api_works()
 
     def handlers(self) -> grpc.GenericRpcHandler:
         """Return the handler to register with a gRPC server."""
@@ -48,8 +51,7 @@ class DataService:
         return grpc.method_handlers_generic_handler(
             connection.SERVICE,
             {
-                connection.PULL: unary(self.pull),
-                connection.PUSH: grpc.stream_stream_rpc_method_handler(self.push),
+                connection.OPEN: streamed(self.open),
                 connection.FENCE: unary(self.fence),
                 connection.POSITIONS: unary(self.positions),
                 connection.ALIGN: unary(self.align),
@@ -80,39 +82,56 @@ class DataService:
 
         return grpc.stream_stream_rpc_method_handler(admitted)
 
-    def pull(self, request: bytes, context: grpc.ServicerContext) -> bytes:
-        del context
-        return _respond("pull", lambda: self._pull(request))
+    def open(self, request: bytes, context: grpc.ServicerContext) -> Iterator[bytes]:
+        """Issue a ticket for a connection, and serve the connection for as long as this call lasts."""
+        try:
+            requested = messages.read_open_request(request)
+        except PsError as error:
+            yield messages.rejection(error)
+            return
+        with self._port.expecting() as (ticket, arrivals):
+            yield messages.opened_response(self._port.port, ticket)
+            is_active = context.add_callback(lambda: arrivals.put(None))
+            connected = arrivals.get() if is_active else None
+        if connected is None:
+            return
+        try:
+            with closing(Channel(connected, self._token, self._tls)) as channel:
+                if context.add_callback(channel.interrupt):
+                    self._serve(channel, requested)
+                    # The end of the call must not overtake the rejection, so the client ends it.
+                    channel.read(memoryview(bytearray(1)))
+        except OSError as error:
+            logger.debug("the connection with %s ended: %s", context.peer(), error)
 
-    def push(self, requests: Iterator[bytes], context: grpc.ServicerContext) -> Iterator[bytes]:
-        """Handle bundles of pushes and pulls in the order sent, and stop at the first rejected request."""
-        self._admit(context)
-        context.send_initial_metadata(())
-        bundle = next(requests, None)
-        while bundle is not None:
-            responses = []
-            for request in split_messages(bundle):
-                call: Call = "pull" if is_pull(request) else "push"
-                try:
-                    responses.append(self._pull(request) if call == "pull" else self._push(request))
-                except Exception as error:  # noqa: BLE001  # each is logged, and raised at the other end
-                    yield b"".join([*responses, _rejection(call, error)])
-                    return
-            if self._is_direct:
-                bundle = respond_and_receive(context, b"".join(responses))
-            else:
-                yield b"".join(responses)
-                bundle = next(requests, None)
+    def _serve(self, channel: Channel, requested: TargetShard) -> None:
+        """Handle bundles of pushes and pulls until a request is rejected. Raises OSError."""
+        is_accepted = True
+        try:
+            while is_accepted:
+                responses, is_accepted = self._handle(channel.receive(), requested)
+                channel.send(responses)
+        except PsError as error:  # the frame is corrupt or too large
+            channel.send([messages.packed_rejection(_reported("push", error))])
 
-    def _pull(self, request: bytes | memoryview) -> bytes:
-        requested, fids, dense = messages.read_pull_request(request)
-        self._check(requested, "pull")
-        return messages.pulled_response(self._data.pull(fids, dense=dense))
-
-    def _push(self, request: memoryview) -> bytes:
-        requested, push = messages.read_push_request(request)
-        self._check(requested, "push")
-        return messages.receipt_response(self._data.push(push))
+    def _handle(
+        self, requests: list[ArrayMessage], requested: TargetShard
+    ) -> tuple[list[Packed], bool]:
+        """Return the responses in order, up to the first rejection, and whether there is no rejection."""
+        data, responses = self._data, []
+        for request in requests:
+            call: Call = "pull" if is_pull(request) else "push"
+            try:
+                self._check(requested, call)
+                if call == "pull":
+                    fids, dense = messages.read_pull_request(request)
+                    responses.append(messages.pulled_response(data.pull(fids, dense=dense)))
+                else:
+                    receipt = data.push(messages.read_push_request(request))
+                    responses.append(messages.receipt_response(receipt))
+            except Exception as error:  # noqa: BLE001  # each is logged, and raised at the other end
+                return [*responses, messages.packed_rejection(_reported(call, error))], False
+        return responses, True
 
     def fence(self, request: bytes, context: grpc.ServicerContext) -> bytes:
         """Reject future gradient pushes from workers that no longer own the given stream partitions."""
@@ -217,8 +236,13 @@ def _regrouped(parts: list[bytes | memoryview]) -> Iterator[bytes]:
 
 
 def _rejection(call: Call, error: Exception) -> bytes:
+    return messages.rejection(_reported(call, error))
+
+
+def _reported(call: Call, error: Exception) -> PsError:
+    """Log a failed call, and return the error for its client."""
     if isinstance(error, PsError):
         logger.info("%s rejected: %s", call, error)
-        return messages.rejection(error)
+        return error
     logger.error("%s failed", call, exc_info=error)
-    return messages.rejection(ShardFaultError(call, f"{type(error).__name__}: {error}"))
+    return ShardFaultError(call, f"{type(error).__name__}: {error}")

@@ -1,17 +1,24 @@
-"""The wire format of the shard data service: a msgpack head, raw little-endian arrays and a checksum.
+"""The wire format of the shard data service. Decoding uses no pickle, and verifies checksums and sizes first.
 
-    magic 2 | version u8 | kind u8 | head bytes u32 | body bytes u64 | head | body | xxh3-64
+A gRPC call carries messages with a msgpack head:
 
-Arrays are aligned to 8 bytes. Decoding uses no pickle, and verifies the checksum and sizes first.
+    magic 2 | version u8 | kind u8 | head bytes u32 | zero u64 | head | xxh3-64
+
+Pushes, pulls and their responses are array messages, which travel in frames (ADR 0134):
+
+    frame    body bytes u64 | xxh3-64 of the body | array messages
+    message  layout number u32 | description bytes u32 | description | numbers | dimensions | arrays
+
+A layout is a message's kind, its labels, and the names and ranks of its arrays. Only the first message with a
+layout on a connection has the msgpack description. All parts are little-endian and aligned to 8 bytes.
 """
 
 from __future__ import annotations
 
-import math
 import struct
 from contextlib import contextmanager
 from enum import IntEnum
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import msgpack
 import numpy as np
@@ -20,25 +27,24 @@ import xxhash
 from trilith.base.errors import CorruptFileError, CorruptMessageError, ShapeError
 from trilith.ps.block.codec import padded, padding
 from trilith.ps.block.fields import Fields
-from trilith.ps.table.arrays import for_kernel
+from trilith.ps.net.connection import MOST_BYTES
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
+    from collections.abc import Iterable, Iterator, Mapping, Sequence
 
     import numpy.typing as npt
 
 MAGIC = b"TN"
 VERSION = 1
 
-U64 = np.dtype("<u8")
-U32 = np.dtype("<u4")
-F32 = np.dtype("<f4")
-
 _PRELUDE = struct.Struct("<2sBBIQ")
 _CHECKSUM = struct.Struct("<Q")
-_KIND_AT = 3
-# Up to this size, it is cheaper to copy bytes than to avoid the copy.
-_SMALL_BYTES = 1 << 16
+FRAME = struct.Struct("<QQ")
+_LAYOUT = struct.Struct("<II")
+# The layouts that each end of a connection remembers. A sender that needs more reuses their numbers.
+_MOST_LAYOUTS = 64
+_MAX_RANK = 32
+_GAPS = [padding(size) for size in range(8)]
 
 
 class MessageKind(IntEnum):
@@ -53,133 +59,234 @@ class MessageKind(IntEnum):
     READ_SELECTED = 7
     BASE_SELECTED = 8
     ALIGN = 9
+    OPEN = 10
     PULLED = 17
     RECEIPT = 18
     FENCED = 19
     REACHED = 20
     BLOCK = 21
     WINDOW = 22
+    OPENED = 23
     REJECTION = 32
 
 
-_NAMES = {kind: kind.name.lower() for kind in MessageKind}
+_U64, _U32, _F32 = np.dtype("<u8"), np.dtype("<u4"), np.dtype("<f4")
 
 
-def seal_message(
-    kind: MessageKind, head: Sequence[object], arrays: Sequence[npt.NDArray[Any]] = ()
-) -> bytes:
-    """Serialize a message. The arrays must be C-contiguous and little-endian (see little()).
+class _Form(NamedTuple):
+    """The struct format of a kind's numbers, the further numbers for each label, and its groups of arrays.
 
-    Raises ShapeError if the head contains a value that msgpack cannot encode.
+    A group has a title, a dtype, and a rank or None for any rank.
     """
+
+    numbers: str
+    per_label: str = ""
+    groups: tuple[tuple[str, np.dtype[Any], int | None], ...] = ()
+
+
+_FIDS, _DENSE = ("fids of table", _U64, 1), ("dense variable", _F32, None)
+_GRADIENTS = ("gradients of table", _F32, 2), ("counts of table", _U32, 1)
+_PROJECTIONS, _ROWS = ("projections of table", _F32, 1), ("rows of table", _F32, 2)
+_FORMS: dict[int, _Form] = {
+    MessageKind.PULL: _Form("q", "", (_FIDS,)),
+    MessageKind.PUSH: _Form("6qd", "2q", (_FIDS, *_GRADIENTS, _PROJECTIONS, _DENSE, _FIDS, _ROWS)),
+    MessageKind.PULLED: _Form("q", "", (_ROWS, _DENSE)),
+    MessageKind.RECEIPT: _Form("3q"),
+    MessageKind.REJECTION: _Form(""),
+}
+
+# A kind, labels, and the group, name and rank of each array.
+Description = tuple[int, tuple[str, ...], tuple[tuple[int, str, int], ...]]
+# An array message's description, and the buffers that follow it.
+Packed = tuple[Description, list[Any]]
+
+
+class ArrayMessage(NamedTuple):
+    """A decoded array message. `groups` has arrays by name, which are views of the frame."""
+
+    kind: int
+    labels: tuple[str, ...]
+    numbers: tuple[Any, ...]
+    groups: list[dict[str, npt.NDArray[Any]]]
+
+
+def pack(
+    kind: MessageKind,
+    numbers: Sequence[float],
+    groups: Sequence[Mapping[str, npt.NDArray[Any]]] = (),
+    labels: tuple[str, ...] = (),
+) -> Packed:
+    """Encode an array message without copying its arrays. Raises ShapeError."""
+    form, listed, dimensions = _FORMS[kind], [], list[int]()
+    parts: list[Any] = [b""]
+    for group, arrays in enumerate(groups):
+        for name, array in arrays.items():
+            title, dtype, rank = form.groups[group]
+            if array.dtype != dtype or rank not in (None, array.ndim):
+                raise ShapeError(
+                    f"{title} {name!r}: got {array.dtype.name}{list(array.shape)}, expected "
+                    f"{dtype.name}{'' if rank is None else f' of rank {rank}'}"
+                )
+            listed.append((group, name, array.ndim))
+            dimensions += array.shape
+            parts += np.ascontiguousarray(array), _GAPS[array.nbytes & 7]
     try:
-        packed: bytes = msgpack.packb(head)
-    except (OverflowError, ValueError, TypeError) as error:
+        parts[0] = struct.pack(_format(form, len(labels), len(dimensions)), *numbers, *dimensions)
+    except struct.error as error:
         raise ShapeError(f"cannot encode a {kind.name.lower()} message ({error})") from error
-    body: list[Any] = []
-    body_bytes = 0
-    for array in arrays:
-        gap = padding(array.nbytes)
-        body += array, gap
-        body_bytes += array.nbytes + len(gap)
-    prelude = _PRELUDE.pack(MAGIC, VERSION, kind, len(packed), body_bytes)
-    parts = [prelude, packed, padding(_PRELUDE.size + len(packed)), *body]
-    if body_bytes <= _SMALL_BYTES:
-        whole = b"".join(parts)
-        return whole + _CHECKSUM.pack(xxhash.xxh3_64_intdigest(whole))
-    checksum = xxhash.xxh3_64()
-    for part in parts:
-        checksum.update(part)
-    parts.append(_CHECKSUM.pack(checksum.intdigest()))
-    return b"".join(parts)
+    return (kind, labels, tuple(listed)), parts
 
 
-def split_messages(bundle: bytes) -> Iterator[memoryview]:
-    """Yield writable views of concatenated messages, without verifying them. They may alias `bundle`."""
-    is_small = len(bundle) <= _SMALL_BYTES
-    rest = (
-        memoryview(bytearray(bundle)) if is_small else for_kernel(np.frombuffer(bundle, "u1")).data
-    )
-    while len(rest) >= _PRELUDE.size:
-        _, _, _, head_bytes, body_bytes = _PRELUDE.unpack_from(rest)
-        size = padded(_PRELUDE.size + head_bytes) + body_bytes + _CHECKSUM.size
-        if size >= len(rest):
-            break
-        yield rest[:size]
-        rest = rest[size:]
-    yield rest
+def _format(form: _Form, labels: int, dimensions: int) -> str:
+    return f"<{form.numbers}{form.per_label * labels}{dimensions}Q"
 
 
-def is_pull(message: memoryview) -> bool:
-    return len(message) > _KIND_AT and message[_KIND_AT] == MessageKind.PULL
+def join_messages(messages: Iterable[Packed], sent: dict[Description, int]) -> bytearray:
+    """Return a frame, and add its layouts to those that the connection has `sent`. Raises ShapeError."""
+    parts = [bytes(FRAME.size)]
+    for description, buffers in messages:
+        if (number := sent.get(description)) is not None:
+            parts.append(_LAYOUT.pack(number, 0))
+        else:
+            packed = _packed(MessageKind(description[0]), description)
+            if len(sent) == _MOST_LAYOUTS:
+                sent.clear()
+            number = sent[description] = len(sent)
+            parts += _LAYOUT.pack(number, len(packed)), packed, padding(len(packed))
+        parts += buffers
+    frame = bytearray().join(parts)
+    if (size := len(frame) - FRAME.size) > MOST_BYTES:
+        sent.clear()
+        raise ShapeError(
+            f"a message of {size:,} bytes exceeds the limit of {MOST_BYTES:,}; use smaller batches"
+        )
+    FRAME.pack_into(frame, 0, size, xxhash.xxh3_64_intdigest(memoryview(frame)[FRAME.size :]))
+    return frame
 
 
-def little(array: npt.NDArray[Any], dtype: np.dtype[Any], what: str) -> npt.NDArray[Any]:
-    """Return a contiguous version of the array. Raises ShapeError if it does not have `dtype`."""
-    if array.dtype != dtype:
-        raise ShapeError(f"{what}: got dtype {array.dtype.name}, expected {dtype.name}")
-    return np.ascontiguousarray(array)
+def read_prelude(prelude: memoryview) -> tuple[int, int]:
+    """Return the size and checksum of a frame's body. Raises CorruptMessageError."""
+    size, checksum = FRAME.unpack(prelude)
+    if not 0 < size <= MOST_BYTES:
+        raise CorruptMessageError(f"a frame declares {size:,} bytes, expected 1 to {MOST_BYTES:,}")
+    return size, checksum
+
+
+def split_messages(
+    body: memoryview, checksum: int, layouts: dict[int, Layout]
+) -> list[ArrayMessage]:
+    """Decode a frame's body, and add new layouts to those of its connection. Raises CorruptMessageError."""
+    _verify(body, checksum)
+    messages, at = [], 0
+    try:
+        while at < len(body):
+            number, size = _LAYOUT.unpack_from(body, at)
+            at += _LAYOUT.size
+            if size and number < _MOST_LAYOUTS:
+                layouts[number] = Layout(_unpacked(body[at : at + size]))
+                at += padded(size)
+            if number not in layouts:
+                raise CorruptMessageError(f"a message has the unknown layout {number}")
+            message, at = layouts[number].read(body, at)
+            messages.append(message)
+    except CorruptFileError as error:
+        raise CorruptMessageError(f"invalid message: its {error.fault}") from error
+    except (struct.error, TypeError, ValueError, OverflowError) as error:
+        raise CorruptMessageError(f"a message does not fit into its frame ({error})") from error
+    if at != len(body):
+        raise CorruptMessageError("the last message of a frame is truncated")
+    return messages
+
+
+def is_pull(message: ArrayMessage) -> bool:
+    return message.kind == MessageKind.PULL
+
+
+class Layout:
+    """A validated description of array messages, which decodes them without further checks in Python."""
+
+    def __init__(self, description: object) -> None:
+        fields = Fields("message", description, "layout", 3)
+        self._kind, labels = fields.integer(), fields.inner("labels")
+        if (form := _FORMS.get(self._kind)) is None:
+            raise fields.malformed(f"has the unknown kind {self._kind}")
+        self._labels = tuple(labels.text() for _ in range(labels.length))
+        self._groups = range(len(form.groups))
+        self._arrays: list[tuple[int, str, np.dtype[Any], slice]] = []
+        self._numbers = end = struct.calcsize(_format(form, labels.length, 0)) // 8
+        for entry in fields.entries("arrays", 3):
+            group, name = entry.integer(most=len(form.groups) - 1), entry.text()
+            _, dtype, rank = form.groups[group]
+            begin, end = end, end + entry.integer(rank or 0, rank or _MAX_RANK)
+            self._arrays.append((group, name, dtype, slice(begin, end)))
+        if len({array[:2] for array in self._arrays}) < len(self._arrays):
+            raise fields.malformed("lists an array twice")
+        self._head = struct.Struct(_format(form, labels.length, end - self._numbers))
+
+    def read(self, body: memoryview, at: int) -> tuple[ArrayMessage, int]:
+        """Return the message at an offset, and its end. struct and NumPy reject sizes that overrun `body`."""
+        head = self._head.unpack_from(body, at)
+        at += self._head.size
+        groups: list[dict[str, npt.NDArray[Any]]] = [{} for _ in self._groups]
+        for group, name, dtype, shape in self._arrays:
+            groups[group][name] = array = np.ndarray(head[shape], dtype, body, at)
+            at += (array.nbytes + 7) & -8
+        return ArrayMessage(self._kind, self._labels, head[: self._numbers], groups), at
+
+
+def seal_message(kind: MessageKind, head: Sequence[object]) -> bytes:
+    """Serialize a message. Raises ShapeError if the head contains a value that msgpack cannot encode."""
+    packed = _packed(kind, head)
+    whole = _PRELUDE.pack(MAGIC, VERSION, kind, len(packed), 0) + packed + padding(len(packed))
+    return whole + _CHECKSUM.pack(xxhash.xxh3_64_intdigest(whole))
 
 
 class Message:
-    """A checksum-verified message of the shard data service. Its fields and arrays are read in order.
+    """A checksum-verified message of the shard data service. Its fields are read in order.
 
     Raises CorruptMessageError if the bytes are invalid or the message is of an unexpected kind.
     """
 
     def __init__(self, data: bytes | memoryview, *expected: MessageKind) -> None:
-        """Verify and parse `data`, which must not change afterward because arrays are views of it."""
         view = memoryview(data)
-        head_bytes, body_bytes, kind = _prelude(view)
-        body_at = padded(_PRELUDE.size + head_bytes)
-        whole = body_at + body_bytes + _CHECKSUM.size
+        head_bytes, kind = _prelude(view)
+        whole = padded(_PRELUDE.size + head_bytes) + _CHECKSUM.size
         if len(view) != whole:
             raise CorruptMessageError(
                 f"corrupt message: it has {len(view)} bytes, but declares {whole}"
             )
-        (said,) = _CHECKSUM.unpack_from(view, whole - _CHECKSUM.size)
-        found = xxhash.xxh3_64_intdigest(view[: whole - _CHECKSUM.size])
-        if found != said:
-            raise CorruptMessageError(
-                f"a message of {len(view)} bytes has checksum {found:016x}, expected {said:016x}"
-            )
+        _verify(view[: -_CHECKSUM.size], *_CHECKSUM.unpack(view[-_CHECKSUM.size :]))
         if kind not in expected:
             names = " or ".join(one.name.lower() for one in expected)
             raise CorruptMessageError(f"received a message of kind {kind}, expected {names}")
         self.kind = expected[expected.index(kind)]
         self._head = _unpacked(view[_PRELUDE.size : _PRELUDE.size + head_bytes])
-        self._body = view[body_at : body_at + body_bytes]
-        self._at = 0
-
-    def array(self, dtype: np.dtype[Any], *shape: int) -> npt.NDArray[Any]:
-        """Return the next array of the body, as a view of the message's bytes."""
-        count = math.prod(shape)
-        size = count * dtype.itemsize
-        if size > len(self._body) - self._at:
-            raise CorruptMessageError(
-                f"a {self.kind.name.lower()} message has an array of {size} bytes at offset {self._at}, "
-                f"which overruns its body of {len(self._body)} bytes"
-            )
-        if count == 0:
-            return np.empty(shape, dtype=dtype)
-        at, self._at = self._at, self._at + padded(size)
-        return np.ndarray(shape, dtype, self._body, at)
 
     @contextmanager
     def reading(self, length: int) -> Iterator[Fields]:
-        """Yield a reader of the header, which has `length` fields. On exit, check all arrays were read."""
-        name = _NAMES[self.kind]
+        """Yield a reader of the header, which has `length` fields."""
+        name = self.kind.name.lower()
         try:
             yield Fields(name, self._head, "head", length)
         except CorruptFileError as error:
             raise CorruptMessageError(f"invalid {name} message: its {error.fault}") from error
         except ValueError as error:
             raise CorruptMessageError(f"invalid {name} message: {error}") from error
-        if self._at != len(self._body):
-            raise CorruptMessageError(
-                f"invalid {name} message: its arrays end at offset {self._at}, but its body ends at "
-                f"{len(self._body)}"
-            )
+
+
+def _verify(data: memoryview, checksum: int) -> None:
+    if (found := xxhash.xxh3_64_intdigest(data)) != checksum:
+        raise CorruptMessageError(
+            f"a message of {len(data)} bytes has checksum {found:016x}, expected {checksum:016x}"
+        )
+
+
+def _packed(kind: MessageKind, head: object) -> bytes:
+    try:
+        packed: bytes = msgpack.packb(head)
+    except (OverflowError, ValueError, TypeError) as error:
+        raise ShapeError(f"cannot encode a {kind.name.lower()} message ({error})") from error
+    return packed
 
 
 def _unpacked(packed: memoryview) -> object:
@@ -190,11 +297,11 @@ def _unpacked(packed: memoryview) -> object:
     return head
 
 
-def _prelude(view: memoryview) -> tuple[int, int, int]:
-    """Check the magic number and version, and return the head size, body size and kind."""
+def _prelude(view: memoryview) -> tuple[int, int]:
+    """Check the magic number and version, and return the head size and the kind."""
     if len(view) < _PRELUDE.size + _CHECKSUM.size:
         raise CorruptMessageError(f"a message is truncated: it has only {len(view)} bytes")
-    magic, version, kind, head_bytes, body_bytes = _PRELUDE.unpack_from(view)
+    magic, version, kind, head_bytes, _ = _PRELUDE.unpack_from(view)
     if magic != MAGIC:
         raise CorruptMessageError(f"corrupt message: it begins with {magic!r}, expected {MAGIC!r}")
     if version != VERSION:
@@ -202,4 +309,4 @@ def _prelude(view: memoryview) -> tuple[int, int, int]:
             f"received a message of protocol version {version}, but this process uses version "
             f"{VERSION}; run the same release everywhere"
         )
-    return head_bytes, body_bytes, kind
+    return head_bytes, kind

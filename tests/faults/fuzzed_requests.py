@@ -11,7 +11,7 @@ import msgpack
 import numpy as np
 import pyarrow as pa
 
-from tests.faults.mutations import bytes_changed, head_changed, values_changed
+from tests.faults.mutations import bytes_changed, frame_changed, head_changed, values_changed
 from tests.ps.shards import make_push
 from trilith.cluster.admin import admin_pb2 as admin
 from trilith.ingest import events_pb2 as events
@@ -84,9 +84,10 @@ _MESSAGES: dict[str, dict[str, list[Message]]] = {
 }  # fmt: skip
 _ASKED = messages.TargetShard(0, 1)
 _FIDS = {"linear": np.arange(5, dtype=np.uint64), "factors": np.arange(3, dtype=np.uint64)}
+# The path of a request that travels as a frame, on a connection of its own.
+FRAME = "frame"
+_FRAMED = messages.pull_request(_FIDS, dense=True), messages.push_request(make_push(1, 0, 10))
 _SHARD_CALLS = {
-    connection.PULL: messages.pull_request(_ASKED, _FIDS, dense=True),
-    connection.PUSH: messages.push_request(_ASKED, make_push(1, 0, 10)),
     connection.FENCE: messages.fence_request(_ASKED, {"p": 0, "q": 0}),
     connection.POSITIONS: messages.positions_request(_ASKED),
     connection.READ: messages.read_request(_ASKED, Cursor(0, 0), 0),
@@ -111,6 +112,8 @@ def fuzzed(seed: int, number: int) -> Fuzzed:
     rng = random.Random(f"{seed}/{number}")  # noqa: S311
     port = rng.choice((*PORTS, "predict"))
     is_gzipped = rng.random() < 0.1
+    if port == "data" and rng.random() < 0.4:
+        return Fuzzed(port, FRAME, frame_changed(rng.choice(_FRAMED), rng), None, is_gzipped=False)
     if port == "data":
         method = rng.choice(list(_SHARD_CALLS))
         body = _SHARD_CALLS[method]

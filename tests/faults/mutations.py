@@ -6,11 +6,11 @@ import struct
 from typing import TYPE_CHECKING, Any
 
 import msgpack
-import numpy as np
 from google.protobuf.descriptor import FieldDescriptor
 
+from tests.ps.net.frames import described, sealed
 from trilith.base.rpc.undecodable import is_repeated
-from trilith.ps.net.wire import MessageKind, seal_message
+from trilith.ps.net.wire import MessageKind, Packed, seal_message
 
 if TYPE_CHECKING:
     import random
@@ -127,9 +127,35 @@ _PRELUDE = struct.Struct("<2sBBIQ")
 
 def head_changed(data: bytes, rng: random.Random) -> bytes:
     """A message of the data path whose head says something else, with a checksum that fits (ps.net.wire)."""
-    _, _, kind, head_bytes, body_bytes = _PRELUDE.unpack_from(data)
+    _, _, kind, head_bytes, _ = _PRELUDE.unpack_from(data)
     head = msgpack.unpackb(data[_PRELUDE.size : _PRELUDE.size + head_bytes])
-    body = data[-8 - body_bytes : -8]
+    _change_fields(head, rng)
+    return seal_message(MessageKind(kind), head)
+
+
+def frame_changed(message: Packed, rng: random.Random) -> bytes:
+    """Return a frame with a valid checksum, whose message has another layout, other numbers or other bytes."""
+    description = msgpack.unpackb(msgpack.packb(message[0]))
+    numbers, *arrays = message[1]
+    match rng.randrange(4):
+        case 0:
+            _change_fields(description, rng)
+        case 1:
+            at = 8 * rng.randrange(len(numbers) // 8)
+            odd = rng.choice((*_WHOLE, rng.randrange(64))) * rng.choice((1, 1, -1))
+            numbers = numbers[:at] + struct.pack("<Q", odd % (1 << 64)) + numbers[at + 8 :]
+        case 2:  # swapping two dimensions keeps the size of an array
+            at = 8 * rng.randrange(len(numbers) // 8 - 1)
+            numbers = (
+                numbers[:at] + numbers[at + 8 : at + 16] + numbers[at : at + 8] + numbers[at + 16 :]
+            )
+        case _:
+            whole = described(description, b"".join(message[1]))
+            return sealed(bytes_changed(whole, rng))
+    return sealed(described(description, b"".join((numbers, *arrays))))
+
+
+def _change_fields(head: list[Any], rng: random.Random) -> None:
     for _ in range(rng.randint(1, 2)):
         inner = head
         while True:
@@ -146,12 +172,6 @@ def head_changed(data: bytes, rng: random.Random) -> bytes:
                 inner[at] = _odd_field(rng)
             case _:
                 inner.append(_odd_field(rng))
-    if rng.random() < 0.2:
-        body = body[: rng.randrange(len(body) // 8 + 1) * 8]
-    elif body and rng.random() < 0.4:
-        body = bytes_changed(body, rng)
-        body = body[: len(body) // 8 * 8]
-    return seal_message(MessageKind(kind), head, [np.frombuffer(body, dtype=np.uint8)])
 
 
 def _odd_field(rng: random.Random) -> Any:

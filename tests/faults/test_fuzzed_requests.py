@@ -9,7 +9,7 @@ import json
 import os
 import threading
 from collections import Counter
-from contextlib import ExitStack
+from contextlib import ExitStack, closing
 from typing import TYPE_CHECKING, Any
 
 import grpc
@@ -17,13 +17,14 @@ import psutil
 import pytest
 
 from tests.faults import fuzzed_ports
-from tests.faults.fuzzed_requests import PORTS, Fuzzed, fuzzed
+from tests.faults.fuzzed_requests import FRAME, PORTS, Fuzzed, fuzzed
 from tests.processes import Forked, is_running
-from tests.ps.net.served import TOKEN
+from tests.ps.net.served import TOKEN, ticketed
 from tests.seeds import seed_of
 from trilith.base.errors import CorruptMessageError, ShardFaultError
 from trilith.base.rpc.metadata import credentials
 from trilith.ps.grpc_errors import error_of
+from trilith.ps.net.channel import Channel
 from trilith.ps.net.wire import Message, MessageKind
 
 if TYPE_CHECKING:
@@ -64,10 +65,24 @@ class Caller:
             port: stack.enter_context(grpc.insecure_channel(address, options))
             for port, address in addresses.items()
         }
+        self._data = addresses["data"]
         self.outcomes: Counter[str] = Counter()
+
+    def _send_frame(self, frame: bytes) -> None:
+        with (
+            ticketed(self._data) as connected,
+            closing(Channel(connected, TOKEN.encode(), None, "127.0.0.1")) as channel,
+        ):
+            channel.write(frame)
+            rejection = channel.receive()[-1].labels
+        assert ShardFaultError.__name__ not in rejection, rejection
+        self.outcomes[f"data frame{' refused' * bool(rejection)}"] += 1
 
     def send(self, request: Fuzzed) -> None:
         """Raises AssertionError with what was wrong with the answer."""
+        if request.path == FRAME:
+            self._send_frame(request.body)
+            return
         call = self._channels[request.port].stream_stream(request.path)
         answers: list[bytes] = []
         code, details = grpc.StatusCode.OK, ""

@@ -7,6 +7,7 @@ from collections import deque
 import numpy as np
 import pytest
 
+from tests.ps.net.frames import carried
 from trilith.ps.client import RoutingClient
 from trilith.ps.delay import compensated, projections
 from trilith.ps.dense import DenseSpec, DenseStore
@@ -124,6 +125,6 @@ def test_a_delayed_push_survives_the_wire():
         np.arange(3, dtype=np.uint64), grads, np.ones(3, np.uint32), np.float32([1, 2, 3])
     )
     push = Push((Span("p", 0, 1),), 0, rows={"t": rows}, origin=Origin((7,), 0.25, FIELDS))
-    _, found = messages.read_push_request(messages.push_request(messages.TargetShard(0, 1), push))
+    found = messages.read_push_request(carried(messages.push_request(push)))
     assert found.origin == push.origin
     assert found.rows["t"].projections.tolist() == [1, 2, 3]

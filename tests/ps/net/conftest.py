@@ -33,13 +33,6 @@ def held() -> ConcurrentShard:
     return ConcurrentShard(make())
 
 
-@pytest.fixture(params=["private API", "public API"])
-def grpc_api(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
-    if request.param == "public API":
-        for module in ("pushes", "service"):
-            monkeypatch.setattr(f"trilith.ps.net.{module}.private_api_works", lambda: False)
-
-
 @pytest.fixture
 def server(held: ConcurrentShard) -> Iterator[ShardDataServer]:
     """Its data service."""

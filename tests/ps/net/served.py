@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import socket
 import threading
+from contextlib import contextmanager
 from typing import TYPE_CHECKING
 
 import numpy as np
@@ -10,14 +12,18 @@ import numpy as np
 from tests.ps.shards import make_push
 from trilith.base.clock import SystemClock
 from trilith.base.errors import NotLeadingError
+from trilith.base.rpc.addresses import host_of
+from trilith.base.rpc.metadata import credentials
+from trilith.base.rpc.tls import open_channel
 from trilith.ps.block.block import Cursor
 from trilith.ps.block.log import BlockLog
+from trilith.ps.net import connection, messages
 from trilith.ps.net.data import LEADERS_CALLS
 from trilith.ps.net.data_server import ShardDataServer
 from trilith.ps.net.remote import RemoteShard
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping
+    from collections.abc import Callable, Iterator, Mapping
 
     from trilith.base.arrays import U64
     from trilith.base.rpc.tls import Tls
@@ -113,6 +119,21 @@ def remote(
         clock=SystemClock(),
         deadline_s=deadline_s,
     )
+
+
+@contextmanager
+def ticketed(address: str, tls: Tls | None = None) -> Iterator[socket.socket]:
+    """Yield a connection for pushes and pulls that has presented its ticket, and nothing else."""
+    with open_channel(address, tls) as control:
+        call = control.unary_stream(connection.path(connection.OPEN))(
+            messages.open_request(messages.TargetShard(0, 1)),
+            metadata=credentials(TOKEN),
+            timeout=DEADLINE_S,
+        )
+        port, ticket = messages.read_opened_response(next(call))
+        with socket.create_connection((host_of(address), port), DEADLINE_S) as connected:
+            connected.sendall(ticket)
+            yield connected
 
 
 EVERYTHING = {

@@ -30,8 +30,10 @@ def test_a_certificate_of_another_job_opens_nothing(held: ConcurrentShard) -> No
     ours, others = (DataAccess.draw(SystemClock(), encrypt=True).tls for _ in range(2))
     with ShardDataServer(held, token=TOKEN, tls=ours) as server:
         for tls in (others, None):
-            with closing(remote(server, tls=tls)) as handle, pytest.raises(ShardUnavailableError):
-                handle.positions()
+            with closing(remote(server, tls=tls)) as handle:
+                for call in (handle.positions, handle.pull_dense):
+                    with pytest.raises(ShardUnavailableError):
+                        call()
         with closing(remote(server, tls=ours)) as handle:
             assert handle.positions() == {}
 

@@ -18,9 +18,6 @@ def test_the_most_workers_and_replicas_leave_threads_and_connections_free(monkey
         def __init__(self, threads, options):
             made.update(options, threads=threads._max_workers)
 
-        def add_generic_rpc_handlers(self, _):
-            pass
-
     monkeypatch.setattr(resource, "getrlimit", lambda _: tuple(limits))
     monkeypatch.setattr(resource, "setrlimit", set_limit)
     monkeypatch.setattr(data_server.grpc, "server", Server)

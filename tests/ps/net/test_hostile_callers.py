@@ -2,21 +2,28 @@
 
 from __future__ import annotations
 
+import socket
 import subprocess
 import sys
 import threading
-from contextlib import closing
+from contextlib import ExitStack, closing, suppress
+from dataclasses import replace
 from pathlib import Path
+from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any
 
 import grpc
 import numpy as np
 import pytest
 
-from tests.ps.net.served import DEADLINE_S, ConcurrentShard, remote, serve
+from tests.ps.net.served import DEADLINE_S, TOKEN, ConcurrentShard, remote, serve, ticketed
 from tests.ps.shards import make, make_push
-from trilith.base.errors import ShapeError
-from trilith.ps.net import connection, data_server
+from trilith.base.clock import SystemClock
+from trilith.base.errors import CorruptMessageError, ShapeError
+from trilith.ps.net import connection, messages, stream_port, wire
+from trilith.ps.net.access import DataAccess
+from trilith.ps.net.channel import Channel
+from trilith.ps.net.data_server import ShardDataServer
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -32,7 +39,7 @@ def raw_channel(address: str) -> Any:
 
 
 @pytest.mark.parametrize(
-    "method", [connection.PULL, connection.PUSH, connection.READ, connection.BASE]
+    "method", [connection.OPEN, connection.FENCE, connection.READ, connection.BASE]
 )
 def test_the_token_is_checked_before_a_request_is_taken_in(method: str) -> None:
     over = threading.Event()
@@ -69,7 +76,7 @@ def test_a_small_message_that_unpacks_to_a_large_one_takes_no_memory_without_the
         with raw_channel(process.stdout.readline().strip()) as channel:
             before_kb = peak_kb()
             with pytest.raises(grpc.RpcError) as rejected:
-                channel.unary_unary(connection.path(connection.PULL))(
+                channel.unary_unary(connection.path(connection.FENCE))(
                     bytes(64 << 20), timeout=DEADLINE_S, compression=grpc.Compression.Gzip
                 )
         assert rejected.value.code() is grpc.StatusCode.UNAUTHENTICATED
@@ -82,11 +89,78 @@ def test_a_small_message_that_unpacks_to_a_large_one_takes_no_memory_without_the
 def test_a_message_that_is_too_large_is_an_error_and_not_the_end_of_the_shard(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    limit = ("grpc.max_receive_message_length", 100_000)
-    options = [option for option in connection.SERVER_OPTIONS if option[0] != limit[0]]
-    monkeypatch.setattr(data_server, "SERVER_OPTIONS", (*options, limit))
+    monkeypatch.setattr(wire, "MOST_BYTES", 100_000)
     with serve(ConcurrentShard(make())) as server, closing(remote(server)) as handle:
-        with pytest.raises(ShapeError, match="use smaller batches"):
-            handle.pull({"linear": np.arange(100_000, dtype=np.uint64)})
+        for count in (100_000, 10_000):  # the request is too large, and then only the response
+            with pytest.raises(ShapeError, match="use smaller batches"):
+                handle.pull({"factors": np.arange(count, dtype=np.uint64)})
         assert not handle.is_unavailable
         assert handle.push(make_push(1, 0, 10)).applied
+
+
+def is_dropped(connected: socket.socket) -> bool:
+    with suppress(ConnectionResetError):
+        return connected.recv(1) == b""
+    return True
+
+
+def test_only_an_unused_ticket_opens_a_connection() -> None:
+    with closing(stream_port.StreamPort("127.0.0.1", SystemClock())) as port:
+
+        def presented(ticket: bytes) -> socket.socket:
+            connected = socket.create_connection(("127.0.0.1", port.port), DEADLINE_S)
+            for part in (ticket[:5], ticket[5:]):
+                connected.sendall(part)
+            return connected
+
+        with port.expecting() as (expired, _):
+            pass
+        with port.expecting() as (ticket, arrivals), presented(ticket) as first:
+            with arrivals.get(timeout=DEADLINE_S) as accepted:
+                assert accepted.getpeername() == first.getsockname()
+            for wrong in (ticket, expired, bytes(16)):
+                with presented(wrong) as connected:
+                    assert is_dropped(connected)
+
+
+def test_silent_connections_are_limited_in_number_and_time(monkeypatch) -> None:
+    monkeypatch.setattr(stream_port, "max_connections", lambda: 4 * 2)
+    clock = SimpleNamespace(monotonic_s=lambda: 0.0)
+    with closing(stream_port.StreamPort("127.0.0.1", clock)) as port, ExitStack() as stack:
+        *silent, known = (
+            stack.enter_context(socket.create_connection(("127.0.0.1", port.port), DEADLINE_S))
+            for _ in range(4)
+        )
+        assert all(map(is_dropped, silent[:2]))
+        with port.expecting() as (ticket, arrivals):
+            known.sendall(ticket)
+            arrivals.get(timeout=DEADLINE_S).close()
+        clock.monotonic_s = lambda: connection.CONNECT_MS / 1_000
+        assert is_dropped(silent[2])
+
+
+@pytest.mark.parametrize("lacks", ["nothing", "token", "certificate", "TLS"])
+def test_a_ticket_replaces_neither_the_token_nor_the_certificate(held, lacks) -> None:
+    tls = DataAccess.draw(SystemClock(), encrypt=True).tls
+    token = TOKEN[::-1] if lacks == "token" else TOKEN
+    own = {"certificate": replace(tls, cert=None, key=None), "TLS": None}.get(lacks, tls)
+    with (
+        ShardDataServer(held, token=TOKEN, tls=tls) as server,
+        ticketed(server.address, tls) as connected,
+        suppress(OSError),
+        closing(Channel(connected, token.encode(), own, "127.0.0.1")) as channel,
+    ):
+        channel.send([messages.push_request(make_push(1, 0, 10))])
+        channel.read(memoryview(bytearray(wire.FRAME.size)))
+    assert len(held.pushed) == (lacks == "nothing")
+
+
+@pytest.mark.parametrize("size", [0, connection.MOST_BYTES + 1])
+def test_the_size_of_a_frame_is_checked_before_its_body_is_read(server, size) -> None:
+    with (
+        ticketed(server.address) as connected,
+        closing(Channel(connected, TOKEN.encode(), None, "127.0.0.1")) as channel,
+    ):
+        channel.write(wire.FRAME.pack(size, 0))
+        with pytest.raises(CorruptMessageError, match=f"declares {size:,} bytes"):
+            messages.read_receipt_response(*channel.receive())

@@ -2,24 +2,31 @@
 
 from __future__ import annotations
 
+import random
 import struct
-from contextlib import suppress
+from collections import Counter
+from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
 import msgpack
 import numpy as np
 import pytest
 import xxhash
-from hypothesis import given
+from hypothesis import assume, given
 from hypothesis import strategies as st
 
 import trilith.base.errors as ps_errors
+from tests.faults.mutations import frame_changed
+from tests.more import more
+from tests.ps.net.frames import carried, decoded, described, frame_of, sealed
+from tests.ps.shards import make, make_push
+from tests.seeds import seed_of
 from trilith.base.errors import CorruptMessageError, PsError, ShapeError, StaleGenerationError
 from trilith.ps.block.block import Cursor
-from trilith.ps.messages import Pulled, Push, PushReceipt, RowGradients, StateUpdate
+from trilith.ps.messages import Origin, Pulled, Push, PushReceipt, RowGradients, StateUpdate
 from trilith.ps.net import messages
 from trilith.ps.net.messages import TargetShard
-from trilith.ps.net.wire import MAGIC, VERSION, MessageKind, seal_message
+from trilith.ps.net.wire import FRAME, MAGIC, VERSION, MessageKind, is_pull, join_messages
 from trilith.ps.stream import Span
 
 if TYPE_CHECKING:
@@ -82,7 +89,7 @@ def pushes(draw: st.DrawFn) -> Push:
 def answers(draw: st.DrawFn) -> Pulled:
     tables = draw(st.dictionaries(names, st.tuples(sizes, sizes), max_size=3))
     rows = {table: floats(draw, *shape) for table, shape in tables.items()}
-    return Pulled(rows, dense_of(draw))
+    return Pulled(rows, dense_of(draw), tuple(draw(st.lists(numbers, max_size=1))))
 
 
 def same(found: Any, expected: Any) -> bool:
@@ -99,27 +106,24 @@ def same(found: Any, expected: Any) -> bool:
     return bool(found == expected)
 
 
-@given(askers, pushes())
-def test_any_push_survives_its_bytes(requested: TargetShard, push: Push) -> None:
-    found_asked, found = messages.read_push_request(messages.push_request(requested, push))
-    assert found_asked == requested
-    assert same(found, push)
+@given(pushes())
+def test_any_push_survives_its_bytes(push: Push) -> None:
+    assert same(messages.read_push_request(carried(messages.push_request(push))), push)
 
 
-@given(askers, st.dictionaries(names, st.lists(st.integers(0, 2**64 - 1))), st.booleans())
-def test_any_pull_survives_its_bytes(
-    requested: TargetShard, wanted: dict[str, list[int]], dense: bool
-) -> None:
+@given(st.dictionaries(names, st.lists(st.integers(0, 2**64 - 1))), st.booleans())
+def test_any_pull_survives_its_bytes(wanted: dict[str, list[int]], dense: bool) -> None:
     fids = {table: np.array(some, dtype=np.uint64) for table, some in wanted.items()}
-    data = messages.pull_request(requested, fids, dense=dense)
-    found_asked, found, found_dense = messages.read_pull_request(data)
-    assert (found_asked, found_dense) == (requested, dense)
+    found, found_dense = messages.read_pull_request(
+        carried(messages.pull_request(fids, dense=dense))
+    )
+    assert found_dense == dense
     assert same(found, fids)
 
 
 @given(answers())
 def test_anything_pulled_survives_its_bytes(pulled: Pulled) -> None:
-    assert same(messages.read_pulled_response(messages.pulled_response(pulled)), pulled)
+    assert same(messages.read_pulled_response(carried(messages.pulled_response(pulled))), pulled)
 
 
 @given(askers, st.dictionaries(names, numbers), numbers, numbers, numbers)
@@ -131,12 +135,13 @@ def test_all_small_messages_survive_their_bytes(
     assert messages.read_positions_request(messages.positions_request(requested)) == requested
     assert messages.read_positions_response(messages.positions_response(owners)) == owners
     assert messages.read_base_request(messages.base_request(requested)) == (requested, None)
+    assert messages.read_open_request(messages.open_request(requested)) == requested
     after = Cursor(epoch, generation)
     read = messages.read_request(requested, after, wait_ms)
     assert messages.read_read_request(read) == (requested, after, wait_ms, None)
     assert messages.read_block_response(messages.block_response(epoch)) == epoch
     receipt = PushReceipt(applied=bool(epoch & 1), rows_created=epoch, rows_rejected=generation)
-    assert messages.read_receipt_response(messages.receipt_response(receipt)) == receipt
+    assert messages.read_receipt_response(carried(messages.receipt_response(receipt))) == receipt
     messages.read_fenced_response(messages.fenced_response())
 
 
@@ -144,41 +149,84 @@ ROWS = RowGradients(
     np.arange(5, dtype=np.uint64), np.ones((5, 3), np.float32), np.ones(5, np.uint32)
 )
 PUSH = messages.push_request(
-    TargetShard(0, 1),
-    Push((Span("p", 0, 5),), 1, rows={"t": ROWS}, dense={"b": np.ones(3, np.float32)}),
+    Push((Span("p", 0, 5),), 1, rows={"t": ROWS}, dense={"b": np.ones(3, np.float32)})
 )
+FENCE = messages.fence_request(TargetShard(0, 1), {"p": 3})
 READERS: dict[MessageKind, Callable[[bytes], object]] = {
-    MessageKind.PULL: messages.read_pull_request,
-    MessageKind.PUSH: messages.read_push_request,
+    MessageKind.OPEN: messages.read_open_request,
+    MessageKind.OPENED: messages.read_opened_response,
     MessageKind.FENCE: messages.read_fence_request,
     MessageKind.POSITIONS: messages.read_positions_request,
     MessageKind.READ: messages.read_read_request,
     MessageKind.BASE: messages.read_base_request,
     MessageKind.READ_SELECTED: messages.read_read_request,
     MessageKind.BASE_SELECTED: messages.read_base_request,
-    MessageKind.PULLED: messages.read_pulled_response,
-    MessageKind.RECEIPT: messages.read_receipt_response,
     MessageKind.FENCED: messages.read_fenced_response,
     MessageKind.REACHED: messages.read_positions_response,
     MessageKind.BLOCK: messages.read_block_response,
 }
 
 
-def test_a_flipped_bit_anywhere_is_found() -> None:
-    for at in range(len(PUSH)):
+@pytest.mark.parametrize(
+    ("data", "read"), [(frame_of(PUSH), decoded), (FENCE, messages.read_fence_request)]
+)
+def test_a_flipped_bit_anywhere_is_found(data: bytes, read) -> None:
+    read(data)
+    for at in range(len(data)):
         for bit in range(8):
-            altered = bytearray(PUSH)
+            altered = bytearray(data)
             altered[at] ^= 1 << bit
             with pytest.raises(CorruptMessageError):
-                messages.read_push_request(bytes(altered))
+                read(bytes(altered))
 
 
 def test_a_message_cut_anywhere_or_grown_is_found() -> None:
-    for length in range(len(PUSH)):
+    body = frame_of(PUSH)[FRAME.size :]
+    for changed in (*(body[:length] for length in range(len(body))), body + bytes(8)):
         with pytest.raises(CorruptMessageError):
-            messages.read_push_request(PUSH[:length])
-    with pytest.raises(CorruptMessageError):
-        messages.read_push_request(PUSH + bytes(8))
+            decoded(sealed(changed))
+    for changed in (*(FENCE[:length] for length in range(len(FENCE))), FENCE + bytes(8)):
+        with pytest.raises(CorruptMessageError):
+            messages.read_fence_request(changed)
+
+
+def test_a_connection_describes_a_layout_once_and_remembers_a_limited_number() -> None:
+    sent, layouts = {}, {}
+    for partition in [*range(200), 0, 199, 150]:
+        for count in (2, 4):
+            rows = RowGradients(ROWS.fids[:count], ROWS.grads[:count], ROWS.counts[:count])
+            push = Push((Span(f"p{partition}", 0, count),), 0, rows={"table": rows})
+            frame = bytes(join_messages([messages.push_request(push)], sent))
+            assert same(messages.read_push_request(*decoded(frame, layouts)), push)
+        assert b"table" not in frame
+    assert len(layouts) == 64
+    with pytest.raises(CorruptMessageError, match="unknown layout"):
+        decoded(frame)
+    with pytest.raises(CorruptMessageError, match="unknown layout 64"):
+        decoded(sealed(described([MessageKind.RECEIPT, [], []], bytes(24), number=64)))
+
+
+@pytest.mark.parametrize("count", [2_000, *more([50_000])])
+def test_a_changed_frame_is_rejected_or_leaves_the_shard_usable(count: int) -> None:
+    seed = seed_of()
+    print(f"seed {seed}")
+    rng, outcomes, shard = random.Random(seed), Counter(), make()  # noqa: S311
+    for number in range(count):
+        push = replace(make_push(1, 0, 10, partition=f"p{number}"), origin=Origin((0,), 0.5, 2))
+        pull = messages.pull_request({"factors": ROWS.fids}, dense=True)
+        try:
+            for message in decoded(
+                frame_changed(rng.choice((messages.push_request(push), pull)), rng)
+            ):
+                if is_pull(message):
+                    shard.pull(messages.read_pull_request(message)[0])
+                else:
+                    shard.push(messages.read_push_request(message))
+            outcomes["accepted"] += 1
+        except PsError as error:
+            outcomes[type(error).__name__] += 1
+    assert outcomes.keys() >= {"accepted", "CorruptMessageError", "ShapeError"}, outcomes
+    assert shard.digest()
 
 
 @given(st.sampled_from(sorted(READERS)), st.binary(max_size=100))
@@ -187,11 +235,11 @@ def test_no_bytes_do_worse_than_be_rejected(kind: MessageKind, data: bytes) -> N
         READERS[kind](data)
 
 
-def forged(kind: MessageKind, head: bytes, body: bytes) -> bytes:
+def forged(kind: MessageKind, head: bytes) -> bytes:
     """A message of any content whose checksum is right."""
-    pad = -(16 + len(head)) % 8
-    prelude = struct.pack("<2sBBIQ", MAGIC, VERSION, kind, len(head), len(body))
-    content = prelude + head + bytes(pad) + body
+    content = (
+        struct.pack("<2sBBIQ", MAGIC, VERSION, kind, len(head), 0) + head + bytes(-len(head) % 8)
+    )
     return content + struct.pack("<Q", xxhash.xxh3_64_intdigest(content))
 
 
@@ -207,51 +255,92 @@ anything = st.recursive(
 )
 
 
-@given(st.sampled_from(sorted(READERS)), st.lists(anything, max_size=8), st.binary(max_size=64))
+VALID_HEADS = {
+    MessageKind.OPEN: [0, 1, None],
+    MessageKind.OPENED: [1, b"ticket"],
+    MessageKind.FENCE: [0, 1, None, [["p", 1]]],
+    MessageKind.POSITIONS: [0, 1, None],
+    MessageKind.READ: [0, 1, None, [0, 0], 0],
+    MessageKind.BASE: [0, 1, None],
+    MessageKind.READ_SELECTED: [0, 1, None, [0, 0], 0, [], [0, 1]],
+    MessageKind.BASE_SELECTED: [0, 1, None, [], [0, 1]],
+    MessageKind.FENCED: [],
+    MessageKind.REACHED: [[["p", 1]]],
+    MessageKind.BLOCK: [1],
+}
+
+
+@given(st.sampled_from(sorted(READERS)), st.integers(0, 7), anything)
 def test_a_whole_message_that_makes_no_sense_is_rejected(
-    kind: MessageKind, head: list[object], body: bytes
+    kind: MessageKind, at: int, odd: object
 ) -> None:
-    with suppress(CorruptMessageError):
-        READERS[kind](forged(kind, msgpack.packb(head), body))
+    head = list(VALID_HEADS[kind])
+    READERS[kind](forged(kind, msgpack.packb(head)))
+    # Add a field, or replace one with a value of another type.
+    assume(at >= len(head) or type(odd) not in (type(head[at]), int if head[at] is None else None))
+    head[at : at + 1] = [odd]
+    with pytest.raises(CorruptMessageError):
+        READERS[kind](forged(kind, msgpack.packb(head)))
 
 
-@given(st.sampled_from(sorted(READERS)), st.binary(max_size=40), st.binary(max_size=64))
-def test_a_head_that_is_no_msgpack_is_rejected(kind: MessageKind, head: bytes, body: bytes) -> None:
-    with suppress(CorruptMessageError):
-        READERS[kind](forged(kind, head, body))
+@given(st.sampled_from(sorted(READERS)), st.binary(min_size=1, max_size=40))
+def test_a_head_that_is_no_msgpack_is_rejected(kind: MessageKind, junk: bytes) -> None:
+    valid = msgpack.packb(VALID_HEADS[kind])
+    for head in (valid + junk, valid[:-1], b"\xc1" + junk):  # msgpack never uses 0xc1
+        with pytest.raises(CorruptMessageError, match="not valid msgpack"):
+            READERS[kind](forged(kind, head))
+
+
+def pulled_with(arrays: list[list[object]], dimensions: list[int]) -> Pulled:
+    head = struct.pack(f"<q{len(dimensions)}q", 0, *dimensions)
+    frame = sealed(described([MessageKind.PULLED, [], arrays], head))
+    return messages.read_pulled_response(*decoded(frame))
 
 
 @pytest.mark.parametrize(
-    "tables",
+    ("arrays", "dimensions"),
     [
-        [["t", 1 << 62, 1 << 62]],
-        [["t", 0, 1 << 62]],
-        [["t", 1 << 62, 0]],
-        [["t", 1, 1]],
-        [["t", 0, 0], ["t", 0, 0]],
-        [["t", -1, 1]],
+        ([[0, "t", 2]], [1 << 62, 1 << 62]),
+        ([[0, "t", 2]], [0, 1 << 62]),
+        ([[0, "t", 2]], [1 << 62, 0]),
+        ([[0, "t", 2]], [1, 1]),
+        ([[0, "t", 2], [0, "t", 2]], [0, 0, 0, 0]),
+        ([[0, "t", 1]], [0]),
+        ([[1, "b", 1]], [-1]),
+        ([[1, "b", 33]], [0] * 33),
+        ([[2, "t", 2]], [0, 0]),
     ],
 )
-def test_sizes_that_the_bytes_do_not_bear_out_are_rejected(tables: list[object]) -> None:
+def test_sizes_that_the_bytes_do_not_bear_out_are_rejected(arrays, dimensions) -> None:
+    assert pulled_with([[0, "t", 2]], [0, 3]).rows["t"].shape == (0, 3)
     with pytest.raises(CorruptMessageError):
-        messages.read_pulled_response(seal_message(MessageKind.PULLED, [tables, []]))
-    head = [0, 1, ["p", 0, 1], 0, None, 0, tables, []]
-    with pytest.raises(CorruptMessageError):
-        messages.read_push_request(seal_message(MessageKind.PUSH, head))
+        pulled_with(arrays, dimensions)
 
 
-def test_a_span_that_ends_before_it_begins_is_rejected() -> None:
+@pytest.mark.parametrize(
+    ("at", "value"),
+    [(3, -1), (4, -1), (5, -1), (5, 1 << 17), (6, 1.5), (6, np.nan), (7, -1), (7, 6)],
+)
+def test_a_push_with_an_invalid_token_origin_or_span_is_rejected(at: int, value: float) -> None:
+    message = carried(PUSH)
+    changed = (*message.numbers[:at], value, *message.numbers[at + 1 :])
     with pytest.raises(CorruptMessageError):
-        messages.read_push_request(
-            seal_message(MessageKind.PUSH, [0, 1, ["p", 2, 1], 0, None, 0, [], []])
-        )
+        messages.read_push_request(message._replace(numbers=changed))
+
+
+@pytest.mark.parametrize("group", [0, 1, 2, 3, 5, 6])
+def test_a_push_with_an_array_of_no_table_is_rejected(group: int) -> None:
+    message = carried(PUSH)
+    message.groups[group]["other"] = ROWS.fids
+    with pytest.raises(CorruptMessageError):
+        messages.read_push_request(message)
 
 
 def test_another_version_is_rejected_by_name() -> None:
-    other = bytearray(PUSH)
+    other = bytearray(FENCE)
     other[2] = VERSION + 1
     with pytest.raises(CorruptMessageError, match="the same release"):
-        messages.read_push_request(bytes(other))
+        messages.read_fence_request(bytes(other))
 
 
 def test_arrays_of_the_wrong_kind_are_not_sent() -> None:
@@ -265,15 +354,15 @@ def test_arrays_of_the_wrong_kind_are_not_sent() -> None:
         RowGradients(fids, grads[:, 0], counts),
     ):
         with pytest.raises(ShapeError):
-            messages.push_request(TargetShard(0, 1), Push((Span("p", 0, 1),), 0, rows={"t": rows}))
+            messages.push_request(Push((Span("p", 0, 1),), 0, rows={"t": rows}))
     with pytest.raises(ShapeError):
-        messages.push_request(TargetShard(0, 1), Push((Span("p", 0, 1 << 70),), 0))
+        messages.push_request(Push((Span("p", 0, 1 << 70),), 0))
 
 
 def test_strided_arrays_arrive_in_order() -> None:
     grads = np.arange(30, dtype=np.float32).reshape(3, 10).T[::2]
     push = Push((Span("p", 0, 1),), 0, rows={"t": RowGradients(ROWS.fids, grads, ROWS.counts)})
-    _, found = messages.read_push_request(messages.push_request(TargetShard(0, 1), push))
+    found = messages.read_push_request(carried(messages.push_request(push)))
     assert np.array_equal(found.rows["t"].grads, grads)
 
 
@@ -290,11 +379,15 @@ def every_error() -> list[PsError]:
 
 @pytest.mark.parametrize("error", every_error(), ids=lambda error: type(error).__name__)
 def test_errors_cross_with_their_facts(error: PsError) -> None:
-    with pytest.raises(PsError) as raised:
-        messages.read_receipt_response(messages.rejection(error))
-    assert type(raised.value) is type(error)
-    assert str(raised.value) == str(error)
-    assert vars(raised.value) == vars(error)
+    for read, sent in (
+        (messages.read_fenced_response, messages.rejection(error)),
+        (messages.read_receipt_response, carried(messages.packed_rejection(error))),
+    ):
+        with pytest.raises(PsError) as raised:
+            read(sent)
+        assert type(raised.value) is type(error)
+        assert str(raised.value) == str(error)
+        assert vars(raised.value) == vars(error)
 
 
 def test_a_rejection_is_an_answer_of_any_kind() -> None:

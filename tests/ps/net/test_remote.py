@@ -12,8 +12,17 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from tests.ps.net.served import DEADLINE_S, EVERYTHING, ConcurrentShard, calls_of, remote, serve
+from tests.ps.net.served import (
+    DEADLINE_S,
+    EVERYTHING,
+    TOKEN,
+    ConcurrentShard,
+    calls_of,
+    remote,
+    serve,
+)
 from tests.ps.shards import SPEC, make, make_push
+from trilith.base.clock import SystemClock
 from trilith.base.errors import (
     NonFiniteGradientError,
     NotLeadingError,
@@ -26,17 +35,17 @@ from trilith.base.errors import (
 from trilith.ps.buckets import specs_by_shard
 from trilith.ps.client import RoutingClient
 from trilith.ps.messages import Push, RowGradients
-from trilith.ps.net import service
+from trilith.ps.net import wire
+from trilith.ps.net.access import DataAccess
+from trilith.ps.net.data_server import ShardDataServer
 from trilith.ps.net.wire import split_messages
 from trilith.ps.shard import Shard
 from trilith.ps.stream import Span
 
 if TYPE_CHECKING:
-    from trilith.ps.net.data_server import ShardDataServer
     from trilith.ps.net.remote import RemoteShard
 
 pytestmark = pytest.mark.system
-with_both_apis = pytest.mark.usefixtures("grpc_api")
 
 
 @given(shards=st.integers(1, 3), seed=st.integers(0, 2**32 - 1), steps=st.integers(1, 6))
@@ -90,7 +99,6 @@ def test_what_was_pulled_belongs_to_the_caller(handle: RemoteShard) -> None:
     assert not (again["factors"] == 7).any()
 
 
-@with_both_apis
 def test_pushes_in_flight_are_applied_in_the_order_begun(
     held: ConcurrentShard, handle: RemoteShard
 ) -> None:
@@ -109,7 +117,6 @@ def test_pushes_in_flight_are_applied_in_the_order_begun(
     assert held.shard.digest() == reference.digest()
 
 
-@with_both_apis
 def test_order_is_kept_by_many_senders_of_their_own_partitions(
     held: ConcurrentShard, handle: RemoteShard
 ) -> None:
@@ -153,17 +160,17 @@ def test_pulls_are_answered_while_pushes_wait(held: ConcurrentShard, handle: Rem
     assert push.result().applied
 
 
-@with_both_apis
 def test_a_bundled_pull_shares_the_round_trip_of_a_push_and_sees_its_result(
     handle, monkeypatch
 ) -> None:
     bundles = []
 
-    def recorded(bundle):
-        bundles.append(list(split_messages(bundle)))
+    def recorded(*frame):
+        bundles.append(split_messages(*frame))
         return bundles[-1]
 
-    monkeypatch.setattr(service, "split_messages", recorded)
+    handle.pull_dense()  # a new connection sends whatever is queued
+    monkeypatch.setattr(wire, "split_messages", recorded)
     client, expected = RoutingClient([handle]), make()
     with client.bundled():
         push = client.begin_push(make_push(1, 0, 10))
@@ -173,10 +180,9 @@ def test_a_bundled_pull_shares_the_round_trip_of_a_push_and_sees_its_result(
     with client.bundled():
         alone = client.begin_push(make_push(1, 10, 20))
     assert alone.result().applied
-    assert [len(bundle) for bundle in bundles] == [2, 1]
+    assert [len(bundle) for bundle in bundles] == [2, 2, 1, 1]  # requests, then responses
 
 
-@with_both_apis
 def test_a_push_is_acknowledged_even_if_the_pull_in_its_bundle_is_rejected(handle) -> None:
     handle.hold()
     push = handle.begin_push(make_push(1, 0, 10))
@@ -184,6 +190,20 @@ def test_a_push_is_acknowledged_even_if_the_pull_in_its_bundle_is_rejected(handl
         handle.begin_pull({"nobody": EVERYTHING["linear"]}, dense=True).result()
     assert push.result().applied
     assert not handle.is_unavailable
+
+
+@pytest.mark.parametrize("encrypt", [False, True])
+def test_frames_larger_than_the_socket_buffers_pass_in_both_directions(held, encrypt) -> None:
+    tls = DataAccess.draw(SystemClock(), encrypt=encrypt).tls
+    fids = {"factors": np.arange(1_500_000, dtype=np.uint64)}
+    with (
+        ShardDataServer(held, token=TOKEN, tls=tls) as server,
+        closing(remote(server, tls=tls)) as handle,
+    ):
+        pulls = [handle.begin_pull(fids, dense=True) for _ in range(2)]
+        assert handle.push(make_push(1, 0, 10)).applied
+        expected = make().pull(fids)["factors"]
+        assert all(np.array_equal(pull.result().rows["factors"], expected) for pull in pulls)
 
 
 def test_large_pulled_rows_are_writable(handle) -> None:
@@ -207,7 +227,6 @@ def test_nothing_of_the_arrays_is_needed_once_a_push_has_begun(
     assert held.shard.digest() == expected.digest()
 
 
-@with_both_apis
 def test_a_rejected_push_takes_those_behind_it_along_and_nothing_else(
     held: ConcurrentShard, handle: RemoteShard
 ) -> None:

@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
+import gc
 import signal
 import socket
 import threading
 from contextlib import closing, suppress
+from types import SimpleNamespace
 from typing import TYPE_CHECKING, TypeVar
 
 import pytest
 
+from tests.conditions import until
 from tests.ports import rejecting
 from tests.processes import Forked
 from tests.ps.net import serving_process
@@ -26,6 +29,7 @@ from tests.ps.shards import make_push
 from trilith.base.clock import SystemClock
 from trilith.base.errors import PsError, ShardFaultError, ShardUnavailableError, SpecError
 from trilith.ps.block.block import Cursor
+from trilith.ps.net.channel import Channel
 from trilith.ps.net.data_server import ShardDataServer
 from trilith.ps.net.remote import RemoteShard
 from trilith.ps.routing_table import Leader, RoutingTable
@@ -69,7 +73,6 @@ def test_nobody_there_is_noticed_at_once(server: ShardDataServer) -> None:
         assert handle.is_unavailable
 
 
-@pytest.mark.usefixtures("grpc_api")
 def test_one_that_does_not_answer_is_given_up_at_the_deadline(
     held: ConcurrentShard, server: ShardDataServer
 ) -> None:
@@ -89,7 +92,38 @@ def test_one_that_does_not_answer_is_given_up_at_the_deadline(
         assert not handle.is_unavailable
 
 
-@pytest.mark.usefixtures("grpc_api")
+def test_a_response_that_arrived_in_time_can_be_collected_after_the_deadline(server) -> None:
+    clock = SystemClock()
+    late = SimpleNamespace(monotonic_s=clock.monotonic_s)
+    with closing(RemoteShard(server.address, 0, 1, token=TOKEN, clock=late)) as handle:
+        handle.pull_dense()
+        push = handle.begin_push(make_push(1, 0, 10))
+        late.monotonic_s = lambda: clock.monotonic_s() + 3_600
+        assert push.result().applied
+
+
+def test_a_shard_that_hangs_after_connecting_is_given_up_at_the_deadline(held, server) -> None:
+    with closing(remote(server, deadline_s=0.3)) as handle:
+        answered_in_time(handle.pull_dense)
+        held.gate.clear()
+        with pytest.raises(ShardUnavailableError, match=r"0\.3 s"):
+            handle.push(make_push(1, 0, 10))
+
+
+@pytest.mark.parametrize("ends", ["client", "server"])
+def test_a_connection_leaves_no_thread_or_socket_behind(held, ends) -> None:
+    def channels():
+        return [found for found in gc.get_objects() if type(found) is Channel]
+
+    with serve(held) as server, closing(remote(server)) as handle:
+        before = channels()
+        handle.pull_dense()
+        sockets = [new._socket for new in channels() if new not in before]
+        assert len(sockets) == 2
+        handle.close() if ends == "client" else server.stop(0)
+        until(lambda: all(end.fileno() < 0 for end in sockets), "both ends are closed")
+
+
 def test_closing_ends_what_is_in_flight(held: ConcurrentShard, server: ShardDataServer) -> None:
     held.gate.clear()
     handle = remote(server)
@@ -139,7 +173,6 @@ def test_the_end_of_a_process_is_noticed_within_the_deadline(end: signal.Signals
         process.kill()
 
 
-@pytest.mark.usefixtures("grpc_api")
 def test_a_process_that_came_back_is_found_again(held: ConcurrentShard) -> None:
     first = serve(held)
     first.start()

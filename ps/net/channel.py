@@ -1,0 +1,88 @@
+"""A TCP connection that carries checksummed frames of pushes, pulls and their responses (ADR 0134)."""
+
+from __future__ import annotations
+
+import hmac
+import socket
+import threading
+from contextlib import suppress
+from typing import TYPE_CHECKING
+
+import numpy as np
+
+from trilith.base.rpc.tls import ssl_context
+from trilith.ps.net import wire
+from trilith.ps.net.connection import CONNECT_MS
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable
+
+    from trilith.base.rpc.tls import Tls
+
+
+class Channel:
+    """One end of a connection, which one thread uses at a time. Any thread may call interrupt().
+
+    Calls block without a timeout, so that one system call moves a whole frame. They raise OSError if the
+    connection is lost or interrupted.
+    """
+
+    def __init__(
+        self, connected: socket.socket, token: bytes, tls: Tls | None, host: str | None = None
+    ) -> None:
+        """Take over a socket, negotiate TLS, and authenticate the client, which passes the server's `host`."""
+        self._socket, self._flags = connected, int(socket.MSG_WAITALL) if tls is None else 0
+        self._closing = threading.Lock()
+        self._prelude = memoryview(bytearray(wire.FRAME.size))
+        self._sent: dict[wire.Description, int] = {}
+        self._received: dict[int, wire.Layout] = {}
+        try:
+            connected.settimeout(CONNECT_MS / 1_000)
+            connected.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+            if tls is not None:
+                self._socket = ssl_context(tls, is_server=host is None).wrap_socket(
+                    connected, host is None, server_hostname=host and (tls.server_name or host)
+                )
+            self._authenticate(token, is_server=host is None)
+            self._socket.settimeout(None)
+        except BaseException:
+            self.close()
+            raise
+
+    def _authenticate(self, token: bytes, *, is_server: bool) -> None:
+        if not is_server:
+            self.write(token)
+        elif not hmac.compare_digest(self.read(memoryview(bytearray(len(token)))), token):
+            raise PermissionError("the token is wrong")
+
+    def send(self, messages: Iterable[wire.Packed]) -> None:
+        """Send messages as one frame. Raises ShapeError, and sends nothing, if the frame is too large."""
+        self.write(wire.join_messages(messages, self._sent))
+
+    def receive(self) -> list[wire.ArrayMessage]:
+        """Return the messages of the next frame. Their arrays are writable. Raises CorruptMessageError."""
+        size, checksum = wire.read_prelude(self.read(self._prelude))
+        body = self.read(np.empty(size, np.uint8).data)
+        return wire.split_messages(body, checksum, self._received)
+
+    def write(self, data: bytes | bytearray) -> None:
+        self._socket.sendall(data)
+
+    def read(self, buffer: memoryview) -> memoryview:
+        """Fill a buffer, and return it."""
+        rest = buffer
+        while (count := self._socket.recv_into(rest, len(rest), self._flags)) < len(rest):
+            if not count:
+                raise ConnectionError("the other end closed the connection")
+            rest = rest[count:]
+        return buffer
+
+    def interrupt(self) -> None:
+        """Fail the current call and all later calls."""
+        with self._closing, suppress(OSError):  # it is already closed
+            # SSLSocket.shutdown() would let a concurrent call continue without encryption.
+            socket.socket.shutdown(self._socket, socket.SHUT_RDWR)
+
+    def close(self) -> None:
+        with self._closing:
+            self._socket.close()

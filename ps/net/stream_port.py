@@ -1,0 +1,113 @@
+"""The port on which a shard accepts connections for pushes and pulls (ADR 0134)."""
+
+from __future__ import annotations
+
+import secrets
+import selectors
+import socket
+import threading
+from contextlib import contextmanager, suppress
+from queue import SimpleQueue
+from typing import TYPE_CHECKING, cast
+
+from trilith.base.rpc.listening import listeners, max_connections
+from trilith.ps.net.connection import CONNECT_MS
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+    from trilith.base.clock import Clock
+
+_TICKET_BYTES = 16
+_POLL_S = 0.5
+
+
+class StreamPort:
+    """A listener that hands each connection to the gRPC call whose single-use ticket it presents first.
+
+    A connection without a ticket gets no thread or buffer. It is closed after CONNECT_MS, or earlier if
+    newer connections need its place.
+    """
+
+    def __init__(self, host: str, clock: Clock) -> None:
+        """Listen on a free port. Raises PortUnavailableError."""
+        self._listeners = listeners(host, 0, backlog=socket.SOMAXCONN)
+        self.port: int = self._listeners[0].getsockname()[1]
+        self._clock = clock
+        self._selector = selectors.DefaultSelector()
+        self._changing = threading.Lock()
+        self._expected: dict[bytes, SimpleQueue[socket.socket | None]] = {}
+        # The deadline of each connection without a ticket, oldest first.
+        self._unknown: dict[socket.socket, float] = {}
+        self._stopped = threading.Event()
+        self._thread = threading.Thread(target=self._run, name="stream-port", daemon=True)
+        self._thread.start()
+
+    @contextmanager
+    def expecting(self) -> Iterator[tuple[bytes, SimpleQueue[socket.socket | None]]]:
+        """Yield a new ticket, and the queue in which its connection will arrive."""
+        ticket, arrivals = secrets.token_bytes(_TICKET_BYTES), SimpleQueue[socket.socket | None]()
+        self._expected[ticket] = arrivals
+        try:
+            yield ticket, arrivals
+        finally:
+            with self._changing:
+                self._expected.pop(ticket, None)
+            while not arrivals.empty():
+                if late := arrivals.get():
+                    late.close()
+
+    def close(self) -> None:
+        """Stop listening. Connections that were handed over stay open. Safe to call twice."""
+        self._stopped.set()
+        with suppress(OSError):  # where this fails, the thread stops at its next poll
+            self._listeners[0].shutdown(socket.SHUT_RDWR)
+        self._thread.join()
+
+    def _run(self) -> None:
+        for listener in self._listeners:
+            listener.settimeout(0)
+            self._selector.register(listener, selectors.EVENT_READ)
+        while not self._stopped.is_set():
+            now_s = self._clock.monotonic_s()
+            for key, _ in self._selector.select(_POLL_S):
+                ready = cast("socket.socket", key.fileobj)
+                (self._accept if key.data is None else self._identify)(ready)
+            for oldest, deadline_s in list(self._unknown.items()):
+                if now_s < deadline_s and len(self._unknown) <= max_connections() // 4:
+                    break
+                self._forget(oldest).close()
+        for held in (self._selector, *self._listeners, *self._unknown):
+            held.close()
+
+    def _accept(self, listener: socket.socket) -> None:
+        try:
+            connected, _ = listener.accept()
+        except OSError as error:
+            # If the process has run out of files, the listener stays readable.
+            self._stopped.wait(
+                0 if isinstance(error, BlockingIOError | ConnectionError) else _POLL_S
+            )
+            return
+        connected.settimeout(0)
+        self._unknown[connected] = self._clock.monotonic_s() + CONNECT_MS / 1_000
+        self._selector.register(connected, selectors.EVENT_READ, bytearray())
+
+    def _identify(self, connected: socket.socket) -> None:
+        ticket, more = self._selector.get_key(connected).data, b""
+        with suppress(OSError):  # like the end of the connection
+            more = connected.recv(_TICKET_BYTES - len(ticket))
+        ticket += more
+        if more and len(ticket) < _TICKET_BYTES:
+            return
+        self._forget(connected)
+        with self._changing:
+            if arrivals := self._expected.pop(bytes(ticket), None):
+                arrivals.put(connected)
+            else:
+                connected.close()
+
+    def _forget(self, connected: socket.socket) -> socket.socket:
+        del self._unknown[connected]
+        self._selector.unregister(connected)
+        return connected
