@@ -13,7 +13,7 @@ if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
     from trilith.base.arrays import F32, I64, U64
-    from trilith.model.batch import Batch
+    from trilith.model.batch import Batch, Lookup
     from trilith.model.features import FidField
 
 
@@ -65,6 +65,18 @@ class Flattener:
 def flatten(batch: Batch, fields: Sequence[FidField]) -> Flat:
     """Copy a batch's feature IDs into example-major arrays. Attention-pooled fields are left empty."""
     return _flat(batch.columns, batch.size, fields)
+
+
+def flat_places(batch: Batch, fields: Sequence[FidField], lookup: Lookup) -> I64:
+    """Return the index in lookup.fids of each feature ID that flatten() returns."""
+    if all(not field.is_attended and batch.columns[field.name].offsets is None for field in fields):
+        by_field = lookup.places([field.name for field in fields])
+        return by_field.reshape(len(fields), batch.size).T.flatten()
+    columns = {
+        name: FidColumn(places.view(np.uint64), batch.columns[name].offsets)
+        for name, places in lookup.inverse.items()
+    }
+    return _flat(columns, batch.size, fields).fids.view(np.int64)
 
 
 def _flat(named: Mapping[str, FidColumn], size: int, fields: Sequence[FidField]) -> Flat:

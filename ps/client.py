@@ -123,7 +123,7 @@ class RoutingClient(ShardHandle):
         """Start a pull, with one request to each shard that holds any of the requested data."""
         if len(self.shards) == 1:
             return self.shards[0].begin_pull(fids, dense=dense)
-        routes = {table: self._route(wanted) for table, wanted in fids.items()}
+        routes = {table: self.route(wanted) for table, wanted in fids.items()}
         parts = []
         for number, shard in enumerate(self.shards):
             part = {
@@ -143,18 +143,19 @@ class RoutingClient(ShardHandle):
         for table, gradients in push.rows.items():
             _check_rows(table, gradients)
         check_push(push.rows, push.dense)
+        parts = zip(self.shards, self.split(push), strict=True)
+        return _PushToAll([shard.begin_push(part) for shard, part in parts])
+
+    def split(self, push: Push) -> list[Push]:
+        """Return each shard's part of a push."""
         rows = self._split_rows(push.rows)
         dense, state = self._split_dense(push.dense), self._split_state(push.state)
         of_batch = push.spans, push.event_ts_us, push.ingest_us, push.generation
-        return _PushToAll(
-            [
-                # dataclasses.replace() is several times slower, and this runs thousands of times per second.
-                shard.begin_push(
-                    Push(*of_batch, rows[at], dense[at], _origin_at(push.origin, at), state[at])
-                )
-                for at, shard in enumerate(self.shards)
-            ]
-        )
+        # dataclasses.replace() is several times slower, and this runs thousands of times per second.
+        return [
+            Push(*of_batch, rows[at], dense[at], _origin_at(push.origin, at), state[at])
+            for at in range(len(self.shards))
+        ]
 
     @contextmanager
     def bundled(self) -> Iterator[None]:
@@ -214,7 +215,8 @@ class RoutingClient(ShardHandle):
             self._dense_owners[name] = dense_owner(name.removesuffix(WITH_STATE), self._map)
         return self._dense_owners[name]
 
-    def _route(self, fids: U64) -> Route:
+    def route(self, fids: U64) -> Route:
+        """Group feature IDs by the shard that owns them."""
         if fids.dtype != np.uint64 or fids.ndim != 1:
             raise ShapeError(f"feature IDs must be uint64[n], not {fids.dtype}{list(fids.shape)}")
         return route_of(fids, self._map, len(self.shards))
@@ -222,7 +224,7 @@ class RoutingClient(ShardHandle):
     def _split_rows(self, rows: Mapping[str, RowGradients]) -> list[dict[str, RowGradients]]:
         split: list[dict[str, RowGradients]] = [{} for _ in self.shards]
         for table, gradients in rows.items():
-            route = self._route(gradients.fids)
+            route = self.route(gradients.fids)
             grads = gradients.grads.take(route.order, axis=0)
             counts = gradients.counts[route.order]
             projections = gradients.projections
@@ -238,7 +240,7 @@ class RoutingClient(ShardHandle):
         split: list[dict[str, StateUpdate]] = [{} for _ in self.shards]
         for table, update in state.items():
             update.check(table)
-            route = self._route(update.fids)
+            route = self.route(update.fids)
             rows = update.rows.take(route.order, axis=0)
             for number, part in enumerate(split):
                 if route.has(number):

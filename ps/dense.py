@@ -187,6 +187,10 @@ class DenseStore:
                 raise SpecError(f"two dense variables are named {spec.name!r}; rename one")
             self._variables[spec.key] = _new_variable(spec, seed)
 
+    def include(self, other: DenseStore) -> None:
+        """Share the variables of another shard, so that training this store changes them."""
+        self._variables |= other._variables
+
     @property
     def specs(self) -> tuple[DenseSpec, ...]:
         """The variables' specs, in the order given."""

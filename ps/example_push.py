@@ -5,7 +5,7 @@ All input is validated before any state changes.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Protocol
 
 from trilith.base.errors import ShapeError, SpecError
 from trilith.ps.gradients import check_gradient
@@ -19,14 +19,29 @@ if TYPE_CHECKING:
 
     from trilith.base.arrays import F32
     from trilith.ps.dense import DenseStore
-    from trilith.ps.messages import ExamplePush
+    from trilith.ps.messages import ExamplePush, RowGradients
     from trilith.ps.progress import Progress
     from trilith.ps.stream import Span
-    from trilith.ps.table import Table
+    from trilith.ps.table import Table, TableSpec
     from trilith.ps.table.budget import MemoryBudget
+    from trilith.ps.table.examples import Lent
 
 # The rows to scan for expiry for each single example.
 _SCANNED_ROWS = 64
+
+
+class TrainedRows(Protocol):
+    """The rows that examples train: a Table, a working copy, or a table of several local shards."""
+
+    spec: TableSpec
+
+    def check_examples(self, examples: ExamplePush, *, now_s: int) -> None: ...
+
+    def learn_examples(
+        self, examples: ExamplePush, variable: Lent, beside: KalmanState, *, now_s: int, salt: int
+    ) -> F32: ...
+
+    def update(self, gradients: RowGradients, *, now_s: int) -> None: ...
 
 
 def check_optimizer(table: Table, examples: ExamplePush) -> None:
@@ -53,7 +68,13 @@ def check_optimizer(table: Table, examples: ExamplePush) -> None:
 
 
 def learn_checked(
-    table: Table, dense: DenseStore, examples: ExamplePush, *, now_s: int, salt: int, version: int
+    table: TrainedRows,
+    dense: DenseStore,
+    examples: ExamplePush,
+    *,
+    now_s: int,
+    salt: int,
+    version: int,
 ) -> F32:
     """Train on the examples, and return the probabilities predicted before each update, float32[n].
 

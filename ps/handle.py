@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Protocol, TypeVar, runtime_checkable
+from typing import TYPE_CHECKING, Any, Protocol, TypeVar, runtime_checkable
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
+    from contextlib import AbstractContextManager
 
     from trilith.base.arrays import F32, U64
     from trilith.ps.alignment import Report, Window
@@ -89,6 +90,13 @@ class ExampleShard(ShardHandle, Protocol):
     """A shard in this process that can be trained one example at a time."""
 
     def learn_examples(self, examples: ExamplePush) -> F32 | None: ...
+
+
+@runtime_checkable
+class LendingShard(Protocol):
+    """A shard in this process that gives its ps.shard.Shard to one caller at a time. Enter several in shard order."""
+
+    def lent(self) -> AbstractContextManager[Any]: ...
 
 
 @runtime_checkable

@@ -5,6 +5,7 @@ It uses no clock, thread, socket or file, so the same calls always produce the s
 
 from __future__ import annotations
 
+from contextlib import nullcontext
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
@@ -74,6 +75,11 @@ class Shard:
         """The number of records trained on and the latest event time. Safe to read during a push."""
         return Trained(self._progress.records, self._progress.event_ts_us)
 
+    @property
+    def dense(self) -> DenseStore:
+        """The dense variables, for training in place."""
+        return self._dense
+
     def table(self, name: str) -> Table:
         """Return the named table, for single-process training and inspection."""
         if name not in self._tables:
@@ -127,8 +133,7 @@ class Shard:
             created += made
             rejected += turned_away
         self._dense.apply(push.dense, push.origin, self._progress.pushes_applied)
-        self._state.apply(push.state, now_s)
-        self._advance(push, sum(gradients.fids.size for gradients in push.rows.values()))
+        self.finish_push(push, sum(gradients.fids.size for gradients in push.rows.values()))
         return PushReceipt(applied=True, rows_created=created, rows_rejected=rejected)
 
     def begin_pull(self, fids: Mapping[str, U64], *, dense: bool) -> Done[Pulled]:
@@ -170,9 +175,25 @@ class Shard:
             salt=self._progress.salt(),
             version=self._progress.pushes_applied,
         )
-        self._state.apply(examples.state, now_s)
-        self._advance(examples, examples.fids.size)
+        self.finish_push(examples, examples.fids.size)
         return probabilities
+
+    def lent(self) -> nullcontext[Shard]:
+        """Return a context that gives this shard, which has no lock (LendingShard)."""
+        return nullcontext(self)
+
+    def now_s(self, event_ts_us: int) -> int:
+        """Return the shard's event time once it has a batch with this time."""
+        return self._progress.now_s(event_ts_us)
+
+    def can_take(self, push: Push, table: str, new_rows: int) -> bool:
+        """Return whether a batch comes next, and `table` has room. Raises as push() does for its offsets and state."""
+        if self._progress.is_applied(push.spans, push.generation):
+            return False
+        for name, update in push.state.items():
+            self.table(name).check_update(update, now_s=self.now_s(push.event_ts_us))
+        rows = self.table(table).rows
+        return len(rows) + new_rows <= rows.capacity_rows and self.budget.fill < 1
 
     def steps(self, example: ExamplePush) -> ShardSteps:
         """Begin a run of single examples, which costs far less than a push for each. Needs the Kalman optimizer."""
@@ -197,6 +218,11 @@ class Shard:
         self._progress.owners.update((span.partition, push.generation) for span in push.spans)
         self._progress.pushes_repeated += 1
         return True
+
+    def finish_push(self, push: Push | ExamplePush, fids: int) -> None:
+        """Apply the state updates of a batch that has trained `fids` IDs, and record its offsets."""
+        self._state.apply(push.state, self.now_s(push.event_ts_us))
+        self._advance(push, fids)
 
     def _advance(self, push: Push | ExamplePush, fids: int) -> None:
         """Record an applied batch, then scan for expired rows in proportion to the batch's size."""

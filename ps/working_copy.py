@@ -12,66 +12,92 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from trilith.ps.admission import AdmitAll
+from trilith.base.errors import ShapeError
 from trilith.ps.dense import DenseStore
 from trilith.ps.example_push import learn_checked
+from trilith.ps.kernels.layout import RowLayout
 from trilith.ps.kernels.losses import POISSON, SQUARED, WEIGHTED_LOGISTIC
 from trilith.ps.messages import WITH_STATE, Push, RowGradients
 from trilith.ps.optimizers import GAINS
-from trilith.ps.state.tables import keep_embeddings
+from trilith.ps.state.kernels.placed import copy_rows, step_rows
 from trilith.ps.table import Table
+from trilith.ps.table.arrays import as_fids, for_kernel
+from trilith.ps.table.checks import check_examples
+from trilith.ps.table.examples import Placed, learn_filtered
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
-    from trilith.base.arrays import F32, U32, U64
-    from trilith.ps.messages import ExamplePush
+    from trilith.base.arrays import F32, I64, U32, U64
+    from trilith.ps.messages import ExamplePush, Pulled
     from trilith.ps.shard_spec import ShardSpec
+    from trilith.ps.table.examples import KalmanState, Lent
 
 # Retentions assume this multiple of the estimated curvature. Eight workers diverge at a tenth of it.
 _MARGIN = 2.0
 
 
 class WorkingCopy:
-    """A private table for the rows of one batch. It needs the Kalman optimizer, and is not thread-safe."""
+    """The rows of one batch, as a plain array. It needs the Kalman optimizer, and is not thread-safe."""
 
     def __init__(self, shards: Sequence[ShardSpec], table: str) -> None:
-        [spec] = (one for one in shards[0].tables if one.name == table)
-        # The shards decide on admission and eviction when they get the trained rows.
-        slots = tuple(replace(one, admission=AdmitAll()) for one in spec.slots)
-        spec = replace(spec, slots=slots, capacity_rows=None, on_full="error")
-        self.table = Table(spec, seed=shards[0].seed)
+        [self.spec] = (one for one in shards[0].tables if one.name == table)
+        # This table stays empty, and supplies the settings and the clock.
+        self._empty = Table(replace(self.spec, capacity_rows=1), seed=shards[0].seed).rows
         self._dense = DenseStore((one for at in shards for one in at.dense if not one.held), 0)
+        width, state_width = self.spec.width, self.spec.state_width
+        self._layout = RowLayout(width + state_width, width, 0, width, state_width, 0, 0)
+        self._rows: F32 = np.empty((0, self._layout.stride), np.float32)
+        self._places: I64 = np.empty(0, np.int64)
+
+    def rows_of(self, fids: U64, pulled: F32) -> F32:
+        """Return the weights and state in a result of Table.pull_with_state(). Missing rows get initial values.
+
+        The shards decide on admission and eviction when they get the trained rows.
+        """
+        empty, rows = self._empty, np.empty((len(fids), self._layout.stride), np.float32)
+        if pulled.shape != (len(fids), empty.layout.stride):
+            raise ShapeError(
+                f"table {self.spec.name!r}: the shard and the worker run different jobs"
+            )
+        words = for_kernel(pulled).reshape(-1)
+        given = empty.arrays._replace(words=words, meta=words.view(np.uint32)), empty.layout
+        copy_rows(*given, empty.policies, as_fids(fids), rows.reshape(-1))
+        return rows
 
     def train(
-        self, examples: ExamplePush, fids: U64, counts: U32, dense: Mapping[str, F32]
+        self, examples: ExamplePush, fids: U64, counts: U32, places: I64, given: Pulled
     ) -> tuple[F32, Push]:
-        """Train the refilled table, and return the predictions and the push. Raises NonFiniteGradientError.
+        """Train a copy of the pulled rows, and return the predictions and the push.
 
+        fids, counts: The batch's unique IDs. places: The index in `fids` of each of the examples' IDs.
         Examples without an origin come from the job's only worker, so all retentions are 0.
+        Raises NonFiniteGradientError.
         """
-        table, at, now_s = self.table, self.table.rows.layout, examples.event_ts_us // 1_000_000
-        columns = range(at.weights_at, at.state_at + at.state_width)
+        width, dense = self.spec.width, given.dense
+        self._empty.advance_clock(examples.event_ts_us // 1_000_000)
+        rows = self.rows_of(fids, given.rows[examples.table + WITH_STATE])
+        self._rows, self._places = rows, places
         names = [name for name in (examples.dense, GAINS, examples.known) if name in dense]
         pulled = {name: dense.get(name + WITH_STATE, dense[name]).ravel() for name in names}
         for name, words in pulled.items():
             self._dense.words(name)[:] = words
-        if examples.origin or examples.fids.size < counts.sum():
-            keep_embeddings(table, fids, now_s)  # training creates no rows for attention fields
-        before = table.pull_with_state(fids, columns) if examples.origin else None
+        before = rows.copy() if examples.origin else None
         core = replace(examples, statistics={}, observed=None)
-        predictions = learn_checked(table, self._dense, core, now_s=now_s, salt=0, version=0)
-        rows, retentions = table.pull_with_state(fids, columns), np.zeros(len(fids), np.float32)
+        predictions = learn_checked(self, self._dense, core, now_s=0, salt=0, version=0)
+        retentions = np.zeros(len(fids), np.float32)
         trained = {name: self._dense.words(name) for name in names}
         kept = {name: np.zeros_like(words) for name, words in trained.items()}
         if before is not None and len(predictions):
             # All fields correct the same error, so it shrinks as if this row had the sum of their gains.
-            gains, variances = 1 + trained[GAINS][2::2], before[:, at.width :: 2]
+            gains, variances = 1 + trained[GAINS][2::2], before[:, width::2].T
             rate = _MARGIN * gains.sum() * _curvature(examples, predictions, trained)
-            surviving = 1 / (1 + rate * counts * variances[:, 0])
+            surviving = 1 / (1 + rate * counts * variances[0])
             # A retention of at most trained / pulled keeps variances and gains positive.
-            retentions[:] = np.fmin(surviving, (rows[:, at.width :: 2] / variances).min(axis=1))
-            rows -= retentions[:, None] * before
+            ratios = np.divide(rows[:, width::2].T, variances, order="C")
+            retentions[:] = np.fmin(surviving, ratios.min(axis=0))
+            before *= retentions[:, None]
+            rows -= before
             kept[GAINS][2::2] = np.minimum(gains / (1 + pulled[GAINS][2::2]), 1)
         updates = {
             **examples.statistics,
@@ -83,6 +109,25 @@ class WorkingCopy:
         head = examples.spans, examples.event_ts_us, examples.ingest_us, examples.generation
         changes = {examples.table + WITH_STATE: RowGradients(fids, rows, counts, retentions)}
         return predictions, Push(*head, changes, updates, examples.origin, examples.state)
+
+    def check_examples(self, examples: ExamplePush, *, now_s: int) -> None:
+        del now_s
+        check_examples(self.spec, examples)
+
+    def learn_examples(
+        self, examples: ExamplePush, variable: Lent, beside: KalmanState, *, now_s: int, salt: int
+    ) -> F32:
+        placed = Placed(self._rows.reshape(-1), self._layout, self._places)
+        return learn_filtered(
+            self._empty, examples, variable, beside, now_s=now_s, salt=salt, placed=placed
+        )
+
+    def update(self, gradients: RowGradients, *, now_s: int) -> None:
+        """Apply the layers' gradients, which have the order of the copied rows."""
+        del now_s
+        fids, grads = as_fids(gradients.fids), for_kernel(gradients.grads).reshape(-1)
+        given = self._rows.reshape(-1), self._layout, self._empty.policies
+        step_rows(*given, fids, grads, for_kernel(gradients.counts))
 
 
 def _curvature(examples: ExamplePush, predictions: F32, dense: Mapping[str, F32]) -> float:

@@ -12,9 +12,10 @@ from trilith.base.errors import NonFiniteGradientError
 from trilith.ingest.errors import WorkerError
 from trilith.model.assemble import select
 from trilith.model.batch import Inputs
-from trilith.model.flatten import flatten
+from trilith.model.flatten import flat_places, flatten
 from trilith.model.floor import FLOOR, floor_samples
 from trilith.model.label_outliers import limit_outliers
+from trilith.model.lookup import LookupBuilder
 from trilith.model.loss import NumericLoss
 from trilith.model.models import build_model
 from trilith.model.models.linear import LINEAR
@@ -25,6 +26,7 @@ from trilith.model.slates import are_adjacent
 from trilith.model.stacking import STACKING
 from trilith.model.stage import PipelineSpec
 from trilith.ps.handle import ExampleShard
+from trilith.ps.joint_shards import can_join, learn_jointly
 from trilith.ps.messages import WITH_STATE, ExamplePush, Pulled, Push, RowGradients
 from trilith.ps.optimizers.kernels.floor import JOINED, PREDICTION, run_floor
 from trilith.ps.optimizers.stacking import FIRST_STEP
@@ -246,13 +248,38 @@ class CopyLearner(ExampleLearner):
         self._stages.at = "pull"
         pulled = self._client.begin_pull({key: fids}, dense=True).result()
         self._stages.at = "compute"
-        self._copy.table.rows.refill(fids, pulled.rows[key])
-        rows = {self._table: self._copy.table.pull(fids)} if self._model.is_layered else {}
-        return Pulled(rows, pulled.dense, pulled.versions)
+        if not self._model.is_layered:
+            return pulled
+        weights = self._copy.rows_of(fids, pulled.rows[key])[:, : self._copy.spec.width].copy()
+        return replace(pulled, rows={**pulled.rows, self._table: weights})
 
-    def _train(self, examples: ExamplePush, ready: Ready, pulled: Pulled, /) -> tuple[F32, Push]:
+    def _train(
+        self, examples: ExamplePush, ready: Ready, pulled: Pulled, /
+    ) -> tuple[F32, Push | None]:
         lookup = ready.lookups[self._table]
-        return self._copy.train(examples, lookup.fids, lookup.counts, pulled.dense)
+        places = flat_places(ready.prepared.batch, self._fields, lookup)
+        return self._copy.train(examples, lookup.fids, lookup.counts, places, pulled)
+
+
+class JointLearner(CopyLearner):
+    """A learner that trains the shards of this process in place, and a copy if a shard is ahead or full."""
+
+    def __init__(self, specs: Sequence[ShardSpec], layout: FeatureLayout, *arguments: Any) -> None:
+        super().__init__(specs, layout, *arguments)
+        self._lookups, self.needs_lookups = LookupBuilder(layout.tables), self._model.is_layered
+
+    def _pull(self, ready: Ready) -> Pulled:
+        fids = {self._table: ready.lookups[self._table].fids} if self._model.is_layered else {}
+        return self._client.begin_pull(fids, dense=True).result()
+
+    def _train(self, examples: ExamplePush, ready: Ready, _: Pulled, /) -> tuple[F32, Push | None]:
+        # As with a copy, the output stages get no store to train in place.
+        observed = examples.observed
+        joint = replace(examples, observed=observed and (lambda found, _: observed(found)))
+        if (predictions := learn_jointly(self._client, joint)) is not None:
+            return predictions, None
+        ready = ready._replace(lookups=ready.lookups or self._lookups.build(ready.prepared.batch))
+        return super()._train(examples, ready, super()._pull(ready))
 
 
 def example_learner(
@@ -266,7 +293,10 @@ def example_learner(
 ) -> ExampleLearner:
     """Create a per-example learner. Several or remote shards need their `specs` and the Kalman optimizer."""
     if not has_local_shard(client):
-        return CopyLearner(specs, layout, client, generation, stages, model, compensation)
+        # Several workers would wait for each other's locks, and only a copy has rows for attention fields.
+        is_simple = compensation is None and not any(field.is_attended for field in layout.fields)
+        learner = JointLearner if is_simple and can_join(client, specs) else CopyLearner
+        return learner(specs, layout, client, generation, stages, model, compensation)
     # In the shard, only the gradients of layers can be stale.
     compensation = compensation if Pipeline.of(model).is_layered else None
     return ExampleLearner(layout, client, generation, stages, model, compensation)

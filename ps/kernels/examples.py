@@ -15,7 +15,7 @@ from trilith.base.arrays import F32, I64, U64, Int
 from trilith.base.jit.decorators import inlined, kernel
 from trilith.ps.kernels.example_rows import begin_run, find_rows, make_rows
 from trilith.ps.kernels.factors import pool_vectors, step_vectors
-from trilith.ps.kernels.intrinsics import load, store
+from trilith.ps.kernels.intrinsics import load, prefetch_line, store
 from trilith.ps.kernels.kalman import (
     KALMAN_FLOOR,
     KALMAN_FORGETTING,
@@ -26,6 +26,7 @@ from trilith.ps.kernels.kalman import (
 )
 from trilith.ps.kernels.lanes import LANES, lanes_of, store_lanes
 from trilith.ps.kernels.layout import RowLayout, TableArrays
+from trilith.ps.kernels.lookup import prefetch_rest
 from trilith.ps.kernels.losses import (
     WEIGHTED_LOGISTIC,
     base_logit,
@@ -127,13 +128,20 @@ def _step_weights(
 
 @inlined
 def _write_rows(
-    t: TableArrays, layout: RowLayout, rows: I64, columns: F32, now_s: Int, epoch: np.uint32
+    t: TableArrays,
+    layout: RowLayout,
+    rows: I64,
+    columns: F32,
+    now_s: Int,
+    epoch: np.uint32,
+    are_seen: bool,
 ) -> None:
     height = columns.shape[0] // COLUMNS
     for i in range(rows.shape[0]):
         row = load(rows, i)
         if row >= 0:
-            see(t, layout, row, now_s, epoch)
+            if not are_seen:
+                see(t, layout, row, now_s, epoch)
             at = row * layout.stride
             store(t.words, at + layout.weights_at, load(columns, _WEIGHT * height + i))
             store(t.words, at + layout.state_at, load(columns, _VARIANCE * height + i))
@@ -192,6 +200,7 @@ def learn_examples(
     Scratch: recent, mixed and rows (ps.kernels.example_rows); field_of, int64[longest example]; columns,
         float32[COLUMNS * (longest + LANES)]; pooled, float32[(2 + fields) * dim]; by_field, float32[2 * fields].
     `removed` needs space for 2 * m more IDs. An ID repeated within a field is read twice but updated once.
+    If `recent` is empty, `rows` has the row of each of `fids`, and the kernel uses only the `words` of `t`.
     """
     n = labels.shape[0]
     k = dense_grads.shape[0] - 1
@@ -209,7 +218,8 @@ def learn_examples(
         is_uniform &= load(policies.hyper, setting) == first
     for i in range(_VALUE * height, COLUMNS * height):
         store(columns, i, first if i >= _FIRST * height else _ONE)
-    run_end: Int = np.int64(0)
+    are_given = recent.shape[0] == 0
+    run_end: Int = np.int64(n if are_given else 0)
     run_begin, are_made = np.int64(0), True
     for step in range(steps.shape[0] or n):
         example = load(steps, step) if steps.shape[0] else np.int64(step)
@@ -238,7 +248,11 @@ def learn_examples(
                 rows,
             )
         own, own_fids = rows[begin - run_begin : end - run_begin], fids[begin:end]
-        if not are_made and only_predicts:
+        if are_given:
+            for i in range(end, min(end + length, fids.shape[0])):
+                prefetch_line(t.words, load(rows, i) * layout.stride)
+                prefetch_rest(t, layout.stride, layout.state_at + layout.state_width, load(rows, i))
+        elif not are_made and only_predicts:
             find_rows(t, layout, policies, own_fids, own)
         elif not are_made:
             make_rows(
@@ -321,7 +335,7 @@ def learn_examples(
                 store(slopes, f, load(slopes, f) + load(own_values, i) * trace)
             _step_gains(gains, slopes, error, max(_GAIN_MEMORY, _ONE / (seen + _ONE)), gain_rate)
         _step_weights(policies.hyper, columns, length, damped, flat, fading)
-        _write_rows(t, layout, own, columns, now_s, epoch)
+        _write_rows(t, layout, own, columns, now_s, epoch, are_given)
         if dim:
             step_vectors(
                 t,

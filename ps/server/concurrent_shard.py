@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import threading
+from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, TypeVar
 
@@ -162,6 +163,13 @@ class ConcurrentShard:
         with self._lock:
             self._must_lead("per-example training")
             return self._shard.learn_examples(examples)
+
+    @contextmanager
+    def lent(self) -> Iterator[Shard]:
+        """Hold the lock while the caller trains the shard. Raises NotLeadingError unless this is the leader."""
+        with self._lock:
+            self._must_lead("per-example training")
+            yield self._shard
 
     def weights(self, most_rows: int) -> ShardWeights | None:
         """Copy the weights, blocking other calls. Raises NotLeadingError if not the shard's leader."""

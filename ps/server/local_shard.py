@@ -9,6 +9,7 @@ from trilith.ps.net.selection import selected
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping
+    from contextlib import AbstractContextManager
 
     from trilith.base.arrays import F32, U64
     from trilith.ps.alignment import Report, Window
@@ -18,6 +19,7 @@ if TYPE_CHECKING:
     from trilith.ps.net.data import Call
     from trilith.ps.net.selection import Selection
     from trilith.ps.server.shard_server import ShardServer
+    from trilith.ps.shard import Shard
     from trilith.ps.stream import Positions
     from trilith.ps.weights import ShardWeights
 
@@ -45,6 +47,9 @@ class LocalShard(ShardHandle):
 
     def learn_examples(self, examples: ExamplePush) -> F32 | None:
         return self._leader("push").learn_examples(examples)
+
+    def lent(self) -> AbstractContextManager[Shard]:
+        return self._leader("push").lent()
 
     def weights(self, most_rows: int) -> ShardWeights | None:
         return self._leader("pull").weights(most_rows)

@@ -9,6 +9,7 @@ from trilith.ps.net.data import LEADERS_CALLS
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping
+    from contextlib import AbstractContextManager
 
     from trilith.base.arrays import F32, U64
     from trilith.base.clock import Clock
@@ -17,6 +18,7 @@ if TYPE_CHECKING:
     from trilith.ps.messages import ExamplePush, Pulled, Push, PushReceipt
     from trilith.ps.net.data import Call
     from trilith.ps.server.concurrent_shard import ConcurrentShard
+    from trilith.ps.shard import Shard
     from trilith.ps.stream import Positions
     from trilith.ps.weights import ShardWeights
 
@@ -62,6 +64,10 @@ class ShardAccess:
     def learn_examples(self, examples: ExamplePush) -> F32 | None:
         """Train the shard on examples one at a time. This method is not available to remote callers."""
         return self._holding("a push").learn_examples(examples)
+
+    def lent(self) -> AbstractContextManager[Shard]:
+        """Lock the shard for training in place. This method is not available to remote callers."""
+        return self._holding("a push").lent()
 
     def weights(self, most_rows: int) -> ShardWeights | None:
         """Return a copy of the shard's weights. This method is not available to remote callers."""

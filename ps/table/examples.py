@@ -16,11 +16,16 @@ from trilith.ps.table.slate_steps import slate_steps
 if TYPE_CHECKING:
     from trilith.base.arrays import F32, I64, U64
     from trilith.ps.dense import DenseSpec
+    from trilith.ps.kernels.layout import RowLayout
     from trilith.ps.messages import ExamplePush
     from trilith.ps.table.rows import TableRows
 
+    # A result of DenseStore.lend().
+    Lent = tuple[DenseSpec, F32, F32]
+
 _NO_VALUES: F32 = np.empty(0, dtype=np.float32)
 _NO_OFFSETS: I64 = np.empty(0, dtype=np.int64)
+_NO_FIDS: U64 = np.empty(0, dtype=np.uint64)
 
 
 class KalmanState(NamedTuple):
@@ -37,17 +42,29 @@ class KalmanState(NamedTuple):
 NO_KALMAN_STATE = KalmanState(_NO_VALUES, _NO_VALUES, 1.0)
 
 
+class Placed(NamedTuple):
+    """Rows that are ready for training. The row of fids[i] begins at words[places[i] * layout.stride]."""
+
+    words: F32
+    layout: RowLayout
+    places: I64
+
+
 def learn_filtered(
     rows: TableRows,
     examples: ExamplePush,
-    variable: tuple[DenseSpec, F32, F32],
+    variable: Lent,
     beside: KalmanState,
     *,
     now_s: int,
     salt: int,
+    placed: Placed | None = None,
 ) -> F32:
-    """Train on examples one at a time with the Kalman optimizer. See Table.learn_examples."""
-    arguments, scored = filtered_arguments(rows, examples, variable, beside, now_s, salt)
+    """Train on examples one at a time with the Kalman optimizer. See Table.learn_examples.
+
+    placed: The rows to train instead of those in `rows`, which then supplies only the settings.
+    """
+    arguments, scored = filtered_arguments(rows, examples, variable, beside, now_s, salt, placed)
     learn_examples(*arguments)
     probabilities: F32 = arguments[-1]
     return probabilities[scored]
@@ -56,10 +73,11 @@ def learn_filtered(
 def filtered_arguments(
     rows: TableRows,
     examples: ExamplePush,
-    variable: tuple[DenseSpec, F32, F32],
+    variable: Lent,
     beside: KalmanState,
     now_s: int,
     salt: int,
+    placed: Placed | None = None,
 ) -> tuple[list[Any], I64 | slice]:
     """Return the arguments of the Kalman kernel, and where the last of them gets each example's prediction."""
     spec, words, hyper = variable
@@ -68,9 +86,15 @@ def filtered_arguments(
     longest = _longest(examples)
     order = slate_steps(examples.slates, examples.offsets)
     probabilities = np.empty(len(order.steps) or examples.labels.size, dtype=np.float32)
+    if placed is None:
+        table = rows.arrays, rows.layout
+        removed = rows.room_for_removals(rows.most_removals(fids.size))
+        lookups = for_lookups(rows, room_for_rows(longest, order.longest))
+    else:
+        table = rows.arrays._replace(words=placed.words), placed.layout
+        removed, lookups = _NO_FIDS, (_NO_FIDS, _NO_FIDS, _NO_OFFSETS, placed.places)
     arguments = [
-        rows.arrays,
-        rows.layout,
+        *table,
         rows.training_policies(),
         fids,
         for_kernel(examples.offsets),
@@ -95,8 +119,8 @@ def filtered_arguments(
         np.uint64(salt),
         rows.epoch,
         rows.capacity_rows,
-        rows.room_for_removals(rows.most_removals(fids.size)),
-        *_for_lookups(rows, room_for_rows(longest, order.longest)),
+        removed,
+        *lookups,
         np.empty(longest, dtype=np.int64),
         np.empty(COLUMNS * (longest + LANES), dtype=np.float32),
         np.empty((2 + fields) * dim, dtype=np.float32),
@@ -109,7 +133,7 @@ def filtered_arguments(
 def learn_stepwise(
     rows: TableRows,
     examples: ExamplePush,
-    variable: tuple[DenseSpec, F32, F32],
+    variable: Lent,
     *,
     side_by_side: bool,
     now_s: int,
@@ -147,7 +171,7 @@ def learn_stepwise(
         rows.epoch,
         rows.capacity_rows,
         rows.room_for_removals(rows.most_removals(fids.size)),
-        *_for_lookups(rows, room_for_rows(longest, order.longest)),
+        *for_lookups(rows, room_for_rows(longest, order.longest)),
         np.empty(logistic.COLUMNS * (longest + LANES), dtype=np.float32),
         side_by_side,
         probabilities,
@@ -155,7 +179,7 @@ def learn_stepwise(
     return probabilities[order.scored]
 
 
-def _for_lookups(rows: TableRows, room: int) -> tuple[U64, U64, I64, I64]:
+def for_lookups(rows: TableRows, room: int) -> tuple[U64, U64, I64, I64]:
     """Return the arrays `recent`, `mixed`, `found` and `rows` of ps.kernels.example_rows."""
     if rows.recent is None:
         rows.recent = np.zeros(RECENT, dtype=np.uint64)

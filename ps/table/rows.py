@@ -9,7 +9,7 @@ import numpy as np
 
 from trilith.base.errors import TableFullError
 from trilith.ps.kernels import admit, delta, expire, index, layout, sketch
-from trilith.ps.table.arrays import as_fids, for_reading, reserve_arrays, scratch
+from trilith.ps.table.arrays import as_fids, for_reading, reserve_arrays
 from trilith.ps.table.memory import commit, reserved_rows
 
 if TYPE_CHECKING:
@@ -275,19 +275,6 @@ class TableRows:
         self.arrays.counters[index.REMOVED] = self._reported = 0
         self.removed = np.empty(_FIRST_REMOVALS, dtype=np.uint64)
         return drained
-
-    def refill(self, fids: U64, rows: F32) -> None:
-        """Replace all rows with the result of Table.pull_with_state(), and record no changes."""
-        for part in self._parts()[:2]:
-            part.fill(0)
-        self.arrays.counters[[index.LIVE, index.NEXT_ROW, index.STASHED, index.REMOVED]] = 0
-        self.arrays.counters[index.FREE_HEAD] = -1
-        self.reserve_rows(3 * len(fids))  # inserts and lookups are faster in a sparse index
-        found = rows[:, self.layout.state_at].nonzero()[0]  # a Kalman variance is never 0
-        seen_s = rows[found, self.layout.last_seen_at].view(np.uint32)
-        whole = self.layout._replace(weights_at=0, width=self.layout.stride)
-        words = rows.take(found, axis=0).ravel()
-        delta.load_new(self.arrays, whole, fids[found], seen_s, words, words[:0], scratch()[0])
 
     def reserve_rows(self, count: int) -> None:
         counters = self.arrays.counters

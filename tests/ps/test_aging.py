@@ -56,11 +56,10 @@ def four_workers(shard):
     copy, client, waiting = WorkingCopy([shard.spec], "t"), RoutingClient([shard]), deque()
 
     def train(examples):
-        fids, counts = np.unique(examples.fids, return_counts=True)
+        fids, places, counts = np.unique(examples.fids, return_inverse=True, return_counts=True)
         pulled = client.begin_pull({"t" + WITH_STATE: fids}, dense=True).result()
-        copy.table.rows.refill(fids, pulled.rows["t" + WITH_STATE])
         examples = replace(examples, origin=Origin((0,), 1.0, 2))
-        predictions, push = copy.train(examples, fids, counts.astype(np.uint32), pulled.dense)
+        predictions, push = copy.train(examples, fids, counts.astype(np.uint32), places, pulled)
         waiting.append(push)
         if len(waiting) == 4:
             client.push(waiting.popleft())

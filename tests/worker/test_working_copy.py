@@ -12,10 +12,13 @@ from tests.model.pipelines import pipeline_of
 from tests.ps.net.served import ConcurrentShard, remote, serve
 from tests.worker.learning import FEATURES, TABLE, learn, prepared, records, unusable
 from trilith.base.clock import ManualClock
-from trilith.base.errors import ShapeError
+from trilith.base.errors import NotLeadingError, ShapeError, StaleGenerationError, TableFullError
 from trilith.job import parse_job
 from trilith.job.plan import TrainedModel
 from trilith.job.planner import resolve
+from trilith.job.warmup import warm_up_learner
+from trilith.model.flatten import flat_places, flatten
+from trilith.model.lookup import LookupBuilder
 from trilith.model.loss import LOSSES
 from trilith.model.models import build_model
 from trilith.ps.admission import AdmitAfter
@@ -25,11 +28,14 @@ from trilith.ps.dense import DenseSpec
 from trilith.ps.initializers import Initializer
 from trilith.ps.messages import WITH_STATE, Push, PushReceipt, RowGradients
 from trilith.ps.optimizers import GAINS, AdaGrad, Kalman, Sgd
+from trilith.ps.server.concurrent_shard import ConcurrentShard as LockedShard
+from trilith.ps.server.concurrent_shard import ShardServerLimits
 from trilith.ps.shard import Shard, ShardSpec
 from trilith.ps.state.tables import keep_embeddings
 from trilith.ps.store.description import describe
 from trilith.ps.stream import Span
 from trilith.ps.table import SlotPolicy, Table, TableSpec
+from trilith.ps.table.budget import MemoryBudget
 from trilith.worker.example_learners import example_learner
 from trilith.worker.stages import Stages
 from trilith.worker.step import Compensation
@@ -39,10 +45,17 @@ OPTIONS = {"logistic": {}, "fm": {"dim": 4}, "deepfm": {"dim": 4, "hidden": (8,)
 STREAM = prepared(*(records(at, at + 40) for at in range(0, 200, 40)), unusable(records(200, 210)))
 
 
+class Far:
+    """A shard that only pulls and pushes, as a remote one does."""
+
+    def __init__(self, shard):
+        self.begin_pull, self.begin_push = shard.begin_pull, shard.begin_push
+
+
 class Setup:
-    def __init__(self, shards, kind="fm", loss="logistic", **table):
+    def __init__(self, shards, kind="fm", loss="logistic", *, far=False, model=None, **table):
         self.model = pipeline_of(
-            build_model(kind, LAYOUT, OPTIONS[kind]), LAYOUT, None, LOSSES[loss]
+            build_model(kind, LAYOUT, model or OPTIONS[kind]), LAYOUT, None, LOSSES[loss]
         )
         dense = [
             DenseSpec(name, one.shape, one.optimizer or AdaGrad(), one.init_scale)
@@ -53,7 +66,7 @@ class Setup:
         rows = TableSpec(TABLE, self.model.row_width, Kalman(fields=4), start, **table)
         self.specs = specs_by_shard(ShardSpec("m", (rows,), tuple(dense), seed=3), shards)
         self.shards = [Shard(spec) for spec in self.specs]
-        self.client = RoutingClient(self.shards)
+        self.client = RoutingClient([*map(Far, self.shards)] if far else self.shards)
 
     def train(self, stream=STREAM, compensation=None):
         stages = Stages(ManualClock())
@@ -64,6 +77,9 @@ class Setup:
 
     def predictions(self, *arguments):
         return np.concatenate([one.probabilities for one in self.train(*arguments)])
+
+    def digests(self):
+        return [shard.digest() for shard in self.shards]
 
     def parameters(self):
         found = {}
@@ -80,7 +96,7 @@ def labelled(one, labels):
     return replace(one, batch=replace(one.batch, labels=labels.astype(np.float32)))
 
 
-@pytest.mark.parametrize("shards", [2, 4])
+@pytest.mark.parametrize(("shards", "far"), [(2, False), (4, False), (2, True), (4, True)])
 @pytest.mark.parametrize(
     "options",
     [
@@ -91,15 +107,113 @@ def labelled(one, labels):
         {"slots": (SlotPolicy(2, learning_rate=0.1),)},
     ],
 )
-def test_several_shards_train_the_model_of_one_shard(shards, options):
-    one, several = Setup(1, **options), Setup(shards, **options)
+def test_several_shards_train_the_model_of_one_shard(shards, far, options):
+    one, several = Setup(1, **options), Setup(shards, far=far, **options)
     np.testing.assert_array_equal(several.predictions(), one.predictions())
     assert several.parameters() == one.parameters()
 
 
+@pytest.mark.parametrize("model", [OPTIONS["deepfm"], {"dim": 4, "hidden": (1024, 1024)}])
+def test_local_shards_are_trained_without_a_push(model, monkeypatch):
+    near, far = (Setup(3, "deepfm", far=far, model=model) for far in (False, True))
+    far.train()
+    monkeypatch.delattr(Shard, "push")
+    near.train()
+    assert near.digests() == far.digests()
+
+
+def test_training_in_place_publishes_the_blocks_of_a_copy():
+    published = []
+    for far in (False, True):
+        setup = Setup(2, far=far, slots=(SlotPolicy(1, ttl_s=30), SlotPolicy(2, ttl_s=50)))
+        standbys, digests = [Shard(spec) for spec in setup.specs], []
+        standbys[1].apply(setup.shards[1].seal(0))  # the shards now stamp their rows differently
+        for batch in STREAM:
+            sealed = setup.digests()
+            for shard in setup.shards:
+                shard.begin_seal(0)
+            setup.train([batch])
+            for shard, standby in zip(setup.shards, standbys, strict=True):
+                standby.apply(shard.gather(1_000))
+            assert [standby.digest() for standby in standbys] == sealed
+            digests.append(sealed)
+        published.append(digests)
+    assert published[0] == published[1]
+
+
+def test_a_batch_may_have_more_ids_than_one_lookup_takes():
+    stream = prepared(records(0, 2_500))
+    one, two = Setup(1), Setup(2)
+    np.testing.assert_array_equal(two.predictions(stream), one.predictions(stream))
+
+
+def test_a_job_without_numeric_features_runs_its_floor_on_local_shards():
+    features = [{"name": "user", "kind": "categorical", "column": "user_id"}]
+    job = job_text(features=features, model={"kind": "logistic"}, train={"shards": 2})
+    plan, digests = resolve(parse_job(job)), []
+    layout = plan.examples.features.layout
+    for handle in (Far, lambda shard: shard):
+        shards = [Shard(spec) for spec in plan.shards]
+        client, stages = RoutingClient([*map(handle, shards)]), Stages(ManualClock())
+        model = plan.make_model()
+        warm_up_learner(
+            example_learner(model, layout, client, 0, stages, None, plan.shards), layout
+        )
+        digests.append([shard.digest() for shard in shards])
+    assert model.floors
+    assert digests[0] == digests[1]
+
+
+def test_a_full_table_rejects_the_batch():
+    setup = Setup(2, capacity_rows=8)
+    with pytest.raises(TableFullError):
+        setup.train()
+    assert [len(shard.table(TABLE)) for shard in setup.shards] == [0, 0]
+
+
+def test_shards_at_their_memory_limit_refuse_new_ids():
+    near, far, free = Setup(2), Setup(2, far=True), Setup(2)
+    for shard in near.shards + far.shards:
+        shard.budget = MemoryBudget([shard.table(TABLE)], 1_000, evicts=False)
+    for setup in (near, far, free):
+        setup.train()
+    assert near.digests() == far.digests()
+    assert near.parameters().keys() < free.parameters().keys()
+
+
+def test_no_shard_is_trained_in_place_if_one_has_fenced_the_worker():
+    setup = Setup(2)
+    setup.shards[1].fence({"p": 1})
+    with pytest.raises(StaleGenerationError):
+        setup.train()
+    assert setup.digests() == Setup(2).digests()
+
+
+def test_no_shard_is_trained_in_place_if_one_is_not_the_leader():
+    setup = Setup(2)
+    held = [LockedShard("here", shard, 2, ShardServerLimits()) for shard in setup.shards]
+    held[0].lead(1, 0, None)
+    handles = [*map(Far, setup.shards)]
+    for handle, shard in zip(handles, held, strict=True):
+        handle.lent = shard.lent
+    setup.client = RoutingClient(handles)
+    with pytest.raises(NotLeadingError):
+        setup.train()
+    assert held[0].positions() == {}  # its lock is free again
+    assert len(setup.shards[0].table(TABLE)) == 0
+
+
+@pytest.mark.parametrize("fields", [2, 3])
+def test_places_lead_from_unique_ids_to_the_ids_of_examples(fields):
+    batch, chosen = STREAM[0].batch, LAYOUT.fields[:fields]
+    [lookup] = LookupBuilder(LAYOUT.tables).build(batch).values()
+    found = lookup.fids[flat_places(batch, chosen, lookup)]
+    np.testing.assert_array_equal(found, flatten(batch, chosen).fids)
+
+
 def test_the_variance_of_labels_may_exceed_the_limit_of_gradients():
     stream = [labelled(one, one.batch.labels * 1e10) for one in STREAM]
-    one, two = (Setup(shards, loss="squared").predictions(stream) for shards in (1, 2))
+    one, two = (Setup(n, loss="squared", far=n > 1).predictions(stream) for n in (1, 2))
     np.testing.assert_array_equal(two, one)
 
 
@@ -136,9 +250,10 @@ def test_shards_decide_on_admission_and_eviction():
     assert [len(shard.table(TABLE)) for shard in small.shards] == [8, 8]
 
 
-def test_a_batch_that_is_not_finite_is_dropped_without_a_trace():
+@pytest.mark.parametrize("far", [False, True])
+def test_a_batch_that_is_not_finite_is_dropped_without_a_trace(far):
     stream = [STREAM[0], labelled(STREAM[1], np.full(40, np.inf)), *STREAM[2:]]
-    one, two = Setup(1), Setup(2)
+    one, two = Setup(1), Setup(2, far=far)
     assert two.train(stream)[1].dropped == one.train(stream)[1].dropped is not None
     assert two.parameters() == one.parameters()
 

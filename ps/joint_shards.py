@@ -1,0 +1,126 @@
+"""Train several shards of this process in place, one example at a time (ADR 0119).
+
+Each shard finds or creates its rows of a batch, and one kernel call then trains them at their addresses. The
+result is that of a working copy (ps.working_copy) with a single worker.
+"""
+
+from __future__ import annotations
+
+from contextlib import ExitStack
+from dataclasses import replace
+from typing import TYPE_CHECKING, cast
+
+import numpy as np
+
+from trilith.ps.admission import AdmitAll
+from trilith.ps.dense import DenseStore
+from trilith.ps.example_push import learn_checked
+from trilith.ps.handle import LendingShard
+from trilith.ps.kernels.example_rows import RUN, room_for_rows
+from trilith.ps.messages import Push
+from trilith.ps.state.kernels.placed import place_rows
+from trilith.ps.table.checks import check_examples
+from trilith.ps.table.examples import Placed, for_lookups, learn_filtered
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from trilith.base.arrays import F32
+    from trilith.ps.client import Route, RoutingClient
+    from trilith.ps.messages import ExamplePush, RowGradients
+    from trilith.ps.shard import Shard
+    from trilith.ps.shard_spec import ShardSpec
+    from trilith.ps.table.examples import KalmanState, Lent
+
+
+def can_join(client: RoutingClient, specs: Sequence[ShardSpec]) -> bool:
+    """Return whether all shards are in this process, and their embedding tables neither reject nor evict IDs."""
+    tables = [table for spec in specs for table in spec.tables if not table.is_state]
+    return (
+        all(isinstance(shard, LendingShard) for shard in client.shards)
+        and all(isinstance(slot.admission, AdmitAll) for table in tables for slot in table.slots)
+        and all(table.on_full == "error" for table in tables)
+    )
+
+
+def learn_jointly(client: RoutingClient, examples: ExamplePush) -> F32 | None:
+    """Train as Shard.learn_examples() does, under the locks of all shards. Call can_join() first.
+
+    Returns None, and changes nothing, if a shard already has the batch or may have no room for it.
+    """
+    head = examples.spans, examples.event_ts_us, examples.ingest_us, examples.generation
+    vectors = {} if examples.vectors is None else {examples.table: examples.vectors}
+    parts = client.split(Push(*head, vectors, examples.statistics, None, examples.state))
+    statistics = {key: grad for part in parts for key, grad in part.dense.items()}
+    route = client.route(examples.fids)
+    sizes = [len(route.fids[route.of(number)]) for number in range(len(parts))]
+    with ExitStack() as locks:
+        shards = [locks.enter_context(cast("LendingShard", at).lent()) for at in client.shards]
+        work = list(zip(shards, parts, sizes, strict=True))
+        if not all(shard.can_take(part, examples.table, size) for shard, part, size in work):
+            return None
+        dense = DenseStore((), 0)
+        for shard in shards:
+            dense.include(shard.dense)
+            shard.budget.before_push()
+        predictions = learn_checked(
+            _JointTable(examples.table, shards, parts, route),
+            dense,
+            replace(examples, statistics=statistics),
+            now_s=0,
+            salt=0,
+            version=0,
+        )
+        for shard, part, size in work:
+            shard.finish_push(part, size)
+    return predictions
+
+
+class _JointTable:
+    """One table of all shards, for one batch. Each shard uses its own event clock instead of `now_s`."""
+
+    def __init__(
+        self, name: str, shards: Sequence[Shard], parts: Sequence[Push], route: Route
+    ) -> None:
+        self._tables, self._parts = [shard.table(name) for shard in shards], parts
+        self._times_s = [shard.now_s(parts[0].event_ts_us) for shard in shards]
+        self.spec, self._route = self._tables[0].spec, route
+
+    def check_examples(self, examples: ExamplePush, *, now_s: int) -> None:
+        del now_s
+        check_examples(self.spec, examples)
+
+    def learn_examples(
+        self, examples: ExamplePush, variable: Lent, beside: KalmanState, *, now_s: int, salt: int
+    ) -> F32:
+        addresses = [table.rows.arrays.words.ctypes.data for table in self._tables]
+        lowest = self._tables[addresses.index(min(addresses))].rows
+        route, places = self._route, np.empty(examples.fids.size, np.int64)
+        for number, table in enumerate(self._tables):
+            table.advance_clock(self._times_s[number])
+            rows, fids = table.rows, route.fids[route.of(number)]
+            place_rows(
+                rows.arrays,
+                rows.layout,
+                rows.policies,
+                fids,
+                np.arange(0, fids.size + RUN, RUN).clip(max=fids.size),
+                rows.epoch,
+                rows.capacity_rows,
+                rows.room_for_removals(rows.most_removals(fids.size)),
+                *for_lookups(rows, room_for_rows(RUN)),
+                route.order[route.of(number)],
+                (addresses[number] - min(addresses)) // lowest.arrays.words.itemsize,
+                places,
+            )
+        # Kernels do not check indexes, so offsets from the lowest table reach the rows of all tables.
+        placed = Placed(lowest.arrays.words, lowest.layout._replace(stride=1), places)
+        return learn_filtered(
+            lowest, examples, variable, beside, now_s=now_s, salt=salt, placed=placed
+        )
+
+    def update(self, gradients: RowGradients, *, now_s: int) -> None:
+        del gradients, now_s  # the parts have them
+        for table, part in zip(self._tables, self._parts, strict=True):
+            for own in part.rows.values():
+                table.update(own, now_s=table.clock_s)
