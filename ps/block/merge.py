@@ -28,6 +28,8 @@ A = TypeVar("A", bound=npt.NDArray[Any])
 _FIRST_ENTRIES = 1024
 _MAX_ENTRIES = (1 << 31) - 1  # kernels number entries with int32
 _INDEX_BYTES_PER_ENTRY = 16  # 4 bytes per slot, 2 to 4 slots per entry
+# Pages that are never written cost no memory, but each copy of the rows faults in new ones.
+_GROWTH = 8
 _LEAST_COUNTED = 2  # an admission threshold below this needs no filter
 
 
@@ -36,15 +38,23 @@ class ChangeSet:
 
     Memory is proportional to the number of changed feature IDs, not the number of changes. If width and
     state_width are 0, only the IDs are recorded.
+
+    expected: An upper estimate of the number of changes. The set grows towards it in few, large steps.
     """
 
     def __init__(
-        self, width: int, state_width: int, first_bucket: int = 0, end_bucket: int = BUCKETS
+        self,
+        width: int,
+        state_width: int,
+        first_bucket: int = 0,
+        end_bucket: int = BUCKETS,
+        expected: int = 0,
     ) -> None:
         self.width = width
         self.state_width = state_width
         self.first_bucket = first_bucket
         self.end_bucket = end_bucket
+        self._expected = expected
         self._n = 0
         self._grouped: tuple[I64, I64] | None = None
         self._index: I32 = new_index(_FIRST_ENTRIES)
@@ -122,10 +132,12 @@ class ChangeSet:
             raise ShapeError(
                 f"too many changes to one table to merge at once ({needed:,}); use a smaller bucket range"
             )
+        if self._index.size < 2 * needed:
+            self._index = new_index(needed)
+            merge.fill_index(self._index, self.fids, self._n)
         if needed <= self.fids.size:
             return
-        # Pages that are never written cost no memory, so growing by half is cheap.
-        size = max(needed, self.fids.size * 3 // 2)
+        size = max(needed, self.fids.size * 3 // 2, min(self._expected, _GROWTH * needed))
         for name, width in (
             ("fids", 1),
             ("kinds", 1),
@@ -137,9 +149,6 @@ class ChangeSet:
             new = np.empty(size * width, dtype=old.dtype)
             new[: self._n * width] = old[: self._n * width]
             setattr(self, name, new)
-        if self._index.size < 2 * size:
-            self._index = new_index(size)
-            merge.fill_index(self._index, self.fids, self._n)
 
 
 def new_index(entries: int, memory: I32 | None = None) -> I32:
@@ -202,7 +211,8 @@ def _merged_rows(parts: Sequence[TableDelta]) -> TableDelta:
     if len(filled) == 1 and filled[0].fids.size + filled[0].removed.size > _FIRST_ENTRIES:
         # Do not copy a large update among empty ones, such as a rollback.
         return filled[0]
-    changes = ChangeSet(parts[0].weights.shape[1], parts[0].state.shape[1])
+    expected = sum(part.fids.size + part.removed.size for part in parts)
+    changes = ChangeSet(parts[0].weights.shape[1], parts[0].state.shape[1], expected=expected)
     for part in parts:
         changes.absorb(part)
     rows = changes.merged()

@@ -288,7 +288,16 @@ class Maintenance:
 
     def _is_compaction_due(self) -> bool:
         blocks = max(len(chain.blocks) for chain in self._writer.chains)
-        return blocks >= self._policy.compact_after.blocks or self._has_changed_much()
+        return blocks >= self._policy.compact_after.blocks or (
+            self._has_changed_much() and not self._has_mostly_grown()
+        )
+
+    def _has_mostly_grown(self) -> bool:
+        """Return whether the blocks hold so many new rows that a new base snapshot would save little."""
+        if not self._base_bytes or self._last is None:
+            return False
+        most_bytes = (1 + self._policy.compact_after.share) * self._last.rows_bytes
+        return self._base_bytes + self._bytes_since_base < most_bytes
 
     def _has_changed_much(self) -> bool:
         share_bytes = self._policy.compact_after.share * self._base_bytes

@@ -92,6 +92,12 @@ class Manifest:
         """Whether the checkpoint holds a trained model, rather than predating the first example."""
         return self.holds_all_shards and (any(self.positions.values()) or any(self.rows.values()))
 
+    @property
+    def rows_bytes(self) -> int:
+        """The size that the model's rows would have in base snapshots."""
+        tables = self.description.tables.items()
+        return sum(self.rows.get(name, 0) * table.row_bytes for name, table in tables)
+
     def check_aligned(self) -> None:
         """Raise SpecError if the shards were saved at different stream offsets, which prevents resharding."""
         if not self.aligned:

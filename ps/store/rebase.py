@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING
 import numpy as np
 
 from trilith.base.errors import ShapeError
+from trilith.ps.block.codec import PIECE_BYTES
 from trilith.ps.block.header import fold_onto_base
 from trilith.ps.block.merge import ChangeSet, entry_bytes, new_index
 from trilith.ps.kernels import merge
@@ -182,8 +183,9 @@ def _survey(
                 _record_shape(shapes, name, shape)
                 if name not in source.changes:
                     width, state_width = shape if keep_rows else (0, 0)
+                    expected = source.chain.block_bytes() // row_bytes(*shape)
                     source.changes[name] = ChangeSet(
-                        width, state_width, source.first_bucket, source.end_bucket
+                        width, state_width, source.first_bucket, source.end_bucket, expected
                     )
                 source.changes[name].absorb(rows)
     return dict(sorted(shapes.items()))
@@ -248,8 +250,10 @@ def _gather(
         source.changes = {}
     for (table, number), group in groupby(window, lambda piece: (piece.table, piece.source)):
         run = list(group)
+        # A set makes room for a whole piece of a block before it selects its own buckets.
+        expected = sum(piece.changed for piece in run) + PIECE_BYTES // row_bytes(*shapes[table])
         sources[number].changes[table] = ChangeSet(
-            *shapes[table], run[0].first_bucket, run[-1].end_bucket
+            *shapes[table], run[0].first_bucket, run[-1].end_bucket, expected + 1
         )
     for source in sources:
         if any(piece.changed for piece in window):

@@ -61,11 +61,13 @@ def first_rows(rows: TableDelta, n: int) -> TableDelta:
 
 def pick(rows: TableDelta, places: I64 | Bool, removed: I64 | Bool) -> TableDelta:
     """Copy the rows at `places` and the removals at `removed`, each given as indexes or a mask."""
+    # take() copies rows of a matrix several times faster than indexing does.
+    at = np.flatnonzero(places) if places.dtype == np.bool_ else places
     return TableDelta(
-        fids=rows.fids[places],
-        last_seen_s=rows.last_seen_s[places],
-        weights=rows.weights[places],
-        state=rows.state[places],
+        fids=rows.fids.take(at),
+        last_seen_s=rows.last_seen_s.take(at),
+        weights=rows.weights.take(at, axis=0),
+        state=rows.state.take(at, axis=0),
         removed=rows.removed[removed],
     )
 
@@ -78,17 +80,7 @@ def in_buckets(rows: TableDelta, first_bucket: int, end_bucket: int) -> TableDel
         (buckets >= first_bucket) & (buckets < end_bucket)
         for buckets in (buckets_of(rows.fids), buckets_of(rows.removed))
     )
-    if inside.all() and removed.all():
-        return rows
-    # take() copies rows of a matrix several times faster than indexing does.
-    places = np.flatnonzero(inside)
-    return TableDelta(
-        rows.fids.take(places),
-        rows.last_seen_s.take(places),
-        rows.weights.take(places, axis=0),
-        rows.state.take(places, axis=0),
-        rows.removed[removed],
-    )
+    return rows if inside.all() and removed.all() else pick(rows, inside, removed)
 
 
 def newest(changes: Sequence[TableDelta]) -> TableDelta:

@@ -62,7 +62,8 @@ class CompactSection:
     """The thresholds for merging incremental checkpoint files into a full snapshot, which restores faster."""
 
     share: float = key(
-        "Compact when the incremental blocks reach this fraction of the last full snapshot's size.",
+        "Compact when the incremental blocks reach this fraction of the last full snapshot's size. If the "
+        "model is growing, wait until the snapshot and the blocks exceed the model's size by this fraction.",
         0.5,
         gt=0,
         le=1_000,

@@ -46,7 +46,8 @@ def within_copies(
         max((inventory.blocks.get((chain.shard, at), 0) for at in chain.blocks), default=0)
         for chain in order[0].shards
     )
-    limit_bytes = max((copies - _GROWTH_COPIES) * max(model_bytes, sum(blocks)), LEAST_BYTES)
+    model_bytes = max(model_bytes, sum(blocks), *(manifest.rows_bytes for manifest in order))
+    limit_bytes = max((copies - _GROWTH_COPIES) * model_bytes, LEAST_BYTES)
     fixed = {order[0].at, *pinned}
     # If the newest checkpoint alone exceeds the limit, deleting those that share its files frees nothing.
     most_bytes = max(

@@ -102,6 +102,18 @@ def test_fids_that_share_an_index_slot_stay_distinct() -> None:
     assert_same(ordered(changes.merged()), ordered(change))
 
 
+@pytest.mark.parametrize(("expected", "most_moves"), [(100_000, 3), (10**12, 3), (10, 12)])
+def test_a_change_set_moves_its_rows_seldom_and_reserves_a_bounded_multiple(expected, most_moves):
+    whole = table_delta(RNG, (3, 2), range(100_000))
+    changes, sizes = ChangeSet(3, 2, expected=expected), set()
+    for places in np.split(np.arange(100_000), 50):
+        changes.absorb(rows.pick(whole, places, places[:0]))
+        sizes.add(changes.fids.size)
+        assert changes.fids.size <= 8 * len(changes)
+    assert len(sizes) <= most_moves
+    assert_same(ordered(changes.merged()), ordered(whole))
+
+
 def test_folded_headers_keep_the_newest_of_everything() -> None:
     blocks = [make_block(epoch) for epoch in (1, 2, 3)]
     merged = merge_blocks(blocks)

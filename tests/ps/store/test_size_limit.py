@@ -74,10 +74,10 @@ def test_snapshots_do_not_displace_other_checkpoints():
     assert len(ages) == 20 + 13
 
 
-def dropped(chains, blocks, bases):
+def dropped(chains, blocks, bases, rows=0):
     """Return the epochs that pruning deletes, given one chain for each epoch and the files' sizes by epoch."""
     made = [make_manifest(at, [one], created_us=at * 10**6) for at, one in enumerate(chains, 1)]
-    kept = {one.at: one for one in made}
+    kept = {one.at: replace(one, rows={"default": rows}) for one in made}
     files = ({(0, Cursor(at, 1)): size for at, size in one.items()} for one in (blocks, bases))
     planned = plan(Inventory(*files, kept, kept), KEEP, now_us=made[-1].created_us)
     return [at.epoch for at in planned.checkpoints]
@@ -91,3 +91,9 @@ def test_checkpoints_that_share_all_files_with_the_newest_are_kept():
 def test_a_model_that_has_outgrown_its_base_snapshots_keeps_its_history():
     chains = [chain(0, 1, []), chain(0, 2, []), chain(0, 2, [3])]
     assert dropped(chains, {3: GIB}, {1: 1_000, 2: 1_000}) == []
+
+
+@pytest.mark.parametrize(("rows", "epochs"), [(0, [1]), (40 * GIB // 76, [])])
+def test_a_model_that_has_grown_by_many_blocks_keeps_its_history(rows, epochs):
+    chains = [chain(0, 1, []), chain(0, 2, range(3, 43))]
+    assert dropped(chains, dict.fromkeys(range(3, 43), GIB), {1: 1_000, 2: 1_000}, rows) == epochs

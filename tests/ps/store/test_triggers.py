@@ -51,12 +51,12 @@ class Saved:
         self.maintenance.start()
         scheduler.sleep(1.0)
 
-    def save(self, count):
+    def save(self, count, rows=None):
         """Commit checkpoints a second apart, and return the number of blocks in the chain after each."""
         lengths = []
         for _ in range(count):
             self.epoch += 1
-            self.maintenance.record(commit(self.writer, self.store, [block(self.epoch)]))
+            self.maintenance.record(commit(self.writer, self.store, [block(self.epoch)], rows=rows))
             self.scheduler.sleep(1.0)
             lengths.append(len(self.writer.chains[0].blocks))
         return lengths
@@ -88,6 +88,22 @@ def test_compaction_starts_when_the_blocks_reach_their_share_of_the_base(saved):
     (base,) = job.store.list("bases")
     blocks = -(-3 * base.size // BLOCK_BYTES)
     assert job.save(2 * blocks) == [*range(1, blocks), 0] * 2
+
+
+@pytest.mark.parametrize(("more_rows", "lengths"), [(0, [1, 2, 3, 4, 0]), (1, [1, 2, 3, 4, 5])])
+def test_a_growing_model_is_compacted_when_its_files_exceed_it_by_their_share(
+    saved, more_rows, lengths
+):
+    job = saved(compact_least_bytes=1, compact_after=CompactSection(share=0.5))
+    assert job.save(1, {"default": 10**6}) == [0]  # the first base snapshot does not wait
+    (base,) = job.store.list("bases")
+    rows = int((base.size + 5 * BLOCK_BYTES) / 1.5 / 76) + more_rows
+    assert job.save(5, {"default": rows}) == lengths
+
+
+def test_a_growing_model_gets_a_base_snapshot_at_the_number_of_blocks(saved):
+    job = saved(compact_least_bytes=1, compact_after=CompactSection(share=0.5, blocks=4))
+    assert job.save(5, {"default": 10**6}) == [0, 1, 2, 3, 0]
 
 
 def test_pruning_runs_every_30_checkpoints_and_reports_the_oldest_offsets(saved):
