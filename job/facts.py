@@ -83,8 +83,7 @@ def table_facts(plan: Plan) -> list[TableFacts]:
     """Summarize the embedding tables of one shard."""
     members = plan.examples.features.tables
     tables = [table for table in plan.shards[0].tables if not table.is_state]
-    is_sparse = plan.train.grain != "batch" and len(plan.shards) == 1
-    return [_table_facts(table, members[table.name], is_sparse=is_sparse) for table in tables]
+    return [_table_facts(table, members[table.name]) for table in tables]
 
 
 def names_facts(plan: Plan) -> str:
@@ -250,10 +249,7 @@ def _sparse_index_bytes(table: TableSpec) -> float:
     return min(_SPARSE_INDEX_BYTES, reserved / min(table.capacity_rows, 1e6))
 
 
-def _table_facts(
-    table: TableSpec, features: tuple[str, ...], *, is_sparse: bool = False
-) -> TableFacts:
-    index_bytes = _sparse_index_bytes(table) if is_sparse else index.BYTES_PER_ROW
+def _table_facts(table: TableSpec, features: tuple[str, ...]) -> TableFacts:
     row_bytes = row_layout(table.width, table.state_width).stride * _WORD_BYTES
     initializer = table.initializer
     capacity = "no row limit"
@@ -265,7 +261,7 @@ def _table_facts(
         weights=table.width,
         state=table.state_width,
         row_bytes=row_bytes,
-        bytes_per_million=(row_bytes + index_bytes) * 1e6,
+        bytes_per_million=(row_bytes + _sparse_index_bytes(table)) * 1e6,
         optimizer=describe_optimizer(table.rule),
         initializer=(
             "zeros" if initializer.kind == "zeros" else f"{initializer.kind} {initializer.scale:g}"

@@ -53,7 +53,7 @@ def named_settings(features: Features | None, table: str, slot: int, settings: s
     names = [
         one.name if one.in_use else f"{one.name} (no longer in the job)"
         for one in features or ()
-        if (one.table, one.slot) == (table, slot)
+        if one.slot == slot and one.table == table
     ]
     return f"{', '.join(names)}: {settings}" if names else settings
 

@@ -78,6 +78,12 @@ def _means(identity: np.uint64, aliases: U64) -> np.uint64:
 
 
 @inlined
+def _are_digits(digits: np.uint64) -> bool:
+    """Return whether all 8 bytes of a word are at most 9."""
+    return bool((digits | (digits + _ABOVE_NINE)) & _HIGH_BITS == 0)
+
+
+@inlined
 def _value_of_digits(digits: np.uint64) -> np.uint64:
     """Return the number whose 8 decimal digits are the bytes of a word, starting with the lowest byte."""
     digits = (digits * np.uint64(10) + (digits >> np.uint64(8))) & np.uint64(0x00FF00FF00FF00FF)
@@ -98,12 +104,17 @@ def fid_of_text(
         unused = np.uint64(64 - 8 * (end - begin))
         word, zeros = load_bytes(text, begin) << unused, _ZEROS << unused
         digits = word - zeros
-        if (digits | (digits + _ABOVE_NINE)) & _HIGH_BITS == 0 and (
-            (text[begin] != ZERO) | (end - begin == 1)
-        ):
+        if _are_digits(digits) and ((text[begin] != ZERO) | (end - begin == 1)):
             return prefix | _value_of_digits(digits), False
         # Signs and the decimal point precede "0" in ASCII.
         may_be_number = digits & ~word & _HIGH_BITS != 0
+    elif 8 < end - begin <= 16:
+        unused = np.uint64(128 - 8 * (end - begin))
+        high = (load_bytes(text, begin) << unused) - (_ZEROS << unused)
+        low = load_bytes(text, end - 8) - _ZEROS
+        if _are_digits(high) & _are_digits(low) & (text[begin] != ZERO):
+            whole = _value_of_digits(high) * np.uint64(10**8) + _value_of_digits(low)
+            return prefix | integer_identity(whole), False
     if may_be_number:
         negative = text[begin] == MINUS
         first = begin + 1 if negative else begin

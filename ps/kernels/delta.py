@@ -13,7 +13,9 @@ from trilith.ps.kernels.index import (
     TAGS_PER_LINE,
     find,
     first_line,
+    prefetch_lines,
     prefetch_place,
+    thin_out,
 )
 from trilith.ps.kernels.intrinsics import count_bits, load, prefetch_line, store
 from trilith.ps.kernels.layout import ReadArrays, RowLayout, TableArrays
@@ -118,6 +120,8 @@ def upsert(
             if mark:
                 touch(t, layout, row, epoch)
             _write_row(t, layout, row, i, last_seen_s, weights, state, has_state)
+    if mark:
+        thin_out(t, layout.stride // 2, made)
     return made
 
 
@@ -161,6 +165,7 @@ def contains(
 ) -> None:
     """Set present[i] to whether the feature ID fids[i] has a row that has not expired at time `clock_s`."""
     for i in range(fids.shape[0]):
+        prefetch_lines(t, mix64(load(fids, min(i + GROUP // 2, fids.shape[0] - 1))))
         fid = load(fids, i)
         row = find(t, layout.stride // 2, fid, mix64(fid))
         present[i] = row >= 0 and not is_overdue(t, layout, policies, row, fid, clock_s)

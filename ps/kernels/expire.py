@@ -11,14 +11,27 @@ import numpy as np
 from trilith.base.arrays import U64, Int
 from trilith.base.jit.decorators import inlined, kernel
 from trilith.ps.kernels.hashing import mix64
-from trilith.ps.kernels.index import CLOCK_S, EVICTED, EXPIRED, HAND, NEXT_ROW, REMOVED, find
-from trilith.ps.kernels.intrinsics import load, store
+from trilith.ps.kernels.index import (
+    CLOCK_S,
+    EVICTED,
+    EXPIRED,
+    FREE_HEAD,
+    HAND,
+    NEXT_ROW,
+    REMOVED,
+    find,
+    prefetch_lines,
+)
+from trilith.ps.kernels.intrinsics import load, prefetch_line, store
 from trilith.ps.kernels.layout import RowLayout, TableArrays
 from trilith.ps.kernels.policy import SlotPolicies, is_overdue
 from trilith.ps.kernels.rows import free_row, is_live
 
 # Live rows sampled per eviction. On average, the oldest of 32 is among the oldest 3 % of all rows.
 _EVICTION_SAMPLE = 32
+# The prefetch distance for sampled rows.
+_ROWS_AHEAD = 4 * _EVICTION_SAMPLE
+_NEVER, _SHIFT_32 = np.uint64((1 << 64) - 1), np.uint64(32)
 
 
 @inlined
@@ -83,32 +96,46 @@ def count_overdue(t: TableArrays, layout: RowLayout, policies: SlotPolicies, clo
 
 
 @inlined
-def evict_one(t: TableArrays, layout: RowLayout, policies: SlotPolicies, removed: U64) -> None:
-    """Evict the least recently seen row of a sample, and append its feature ID to `removed`.
+def _last_use(t: TableArrays, layout: RowLayout, row: Int) -> np.uint64:
+    """Return a row's last-seen time, followed by the stamp of its last change (TableRows.next_epoch)."""
+    seen_s = np.uint64(load(t.meta, row * layout.stride + layout.last_seen_at))
+    return seen_s << _SHIFT_32 | np.uint64(load(t.meta, row * layout.stride + layout.epoch_at))
 
-    Rows with equal times are ordered by the stamp of their last change (TableRows.next_epoch).
-    """
-    used = t.counters[NEXT_ROW]
-    hand = t.counters[HAND]
-    oldest_row = np.int64(-1)
-    oldest_s = oldest_stamp = np.int64(0)
-    compared = 0
+
+@inlined
+def _oldest(t: TableArrays, layout: RowLayout, hand: Int) -> tuple[Int, Int]:
+    """Return the least recently used row of the sample that starts at `hand`, or -1, and the sample's end."""
+    used, oldest, least, compared = t.counters[NEXT_ROW], np.int64(-1), _NEVER, 0
+    if hand + _EVICTION_SAMPLE <= used and t.counters[FREE_HEAD] < 0:
+        # A full table has no free rows, so this loop needs no branches.
+        for k in range(_EVICTION_SAMPLE):
+            prefetch_line(t.meta, (hand + k + _ROWS_AHEAD) * layout.stride + layout.epoch_at)
+            use = _last_use(t, layout, hand + k)
+            oldest, least = hand + k if use < least else oldest, min(use, least)
+        return oldest, hand + _EVICTION_SAMPLE
     for _ in range(used):
         if hand >= used:
-            hand = 0
+            hand = np.int64(0)
         if is_live(t, layout, hand):
-            seen_s = np.int64(load(t.meta, hand * layout.stride + layout.last_seen_at))
-            stamp = np.int64(load(t.meta, hand * layout.stride + layout.epoch_at))
-            if oldest_row < 0 or seen_s < oldest_s or (seen_s == oldest_s and stamp < oldest_stamp):
-                oldest_row, oldest_s, oldest_stamp = np.int64(hand), seen_s, stamp
+            use = _last_use(t, layout, hand)
+            oldest, least = hand if use < least else oldest, min(use, least)
             compared += 1
         hand += 1
         if compared == _EVICTION_SAMPLE:
             break
+    return oldest, hand
+
+
+@inlined
+def evict_one(t: TableArrays, layout: RowLayout, policies: SlotPolicies, removed: U64) -> None:
+    """Evict the least recently seen row of a sample, and append its feature ID to `removed`."""
+    oldest, hand = _oldest(t, layout, t.counters[HAND])
     t.counters[HAND] = hand
-    if oldest_row >= 0:
-        fid = load(t.keys, oldest_row * (layout.stride // 2))
-        overdue = is_overdue(t, layout, policies, oldest_row, fid, t.counters[CLOCK_S])
+    if oldest >= 0:
+        # Sampling twice costs less than waiting for the index entry of the next row to evict.
+        prefetch_lines(t, mix64(load(t.keys, _oldest(t, layout, hand)[0] * (layout.stride // 2))))
+        fid = load(t.keys, oldest * (layout.stride // 2))
+        overdue = is_overdue(t, layout, policies, oldest, fid, t.counters[CLOCK_S])
         t.counters[EXPIRED if overdue else EVICTED] += 1
         _free(t, layout, fid, mix64(fid), removed)
 

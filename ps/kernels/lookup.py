@@ -151,6 +151,15 @@ def advance(
 
 
 @inlined
+def prefetch_ahead(t: HasRows, stride: Int, fids: U64, i: Int, mixed: U64, found: I64) -> None:
+    """Prefetch the rows of the IDs after fids[i], for a loop whose inserts and evictions outdate lookups."""
+    if i % GROUP == 0:
+        last, groups = i // GROUP + STAGES - 1, (fids.shape[0] + GROUP - 1) // GROUP
+        for group in range(last if i else 0, last + 1):
+            advance(t, stride, stride, fids, group, groups, mixed, found)
+
+
+@inlined
 def verified_row(t: HasRows, key_stride: Int, fids: U64, i: Int, mixed: U64, found: I64) -> Int:
     """Return the row that the batched lookup found for fids[i], or -1 if that row holds another ID."""
     row: Int = load(found, i & _WRAP)

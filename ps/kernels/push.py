@@ -9,7 +9,7 @@ from trilith.base.jit.decorators import inlined, kernel
 from trilith.ps.kernels.admit import admits
 from trilith.ps.kernels.expire import evict_one, living_row
 from trilith.ps.kernels.hashing import mix64
-from trilith.ps.kernels.index import ADMITTED, CLOCK_S, LIVE, REJECTED, prefetch_lines
+from trilith.ps.kernels.index import ADMITTED, CLOCK_S, LIVE, REJECTED, prefetch_lines, thin_out
 from trilith.ps.kernels.initialize import init_weights
 from trilith.ps.kernels.intrinsics import load, store
 from trilith.ps.kernels.layout import RowLayout, TableArrays
@@ -201,3 +201,4 @@ def push_missing(
             )
         if row >= 0:
             update_row(t, layout, policies, row, fid, grads, i * layout.width, count, now_s, epoch)
+    thin_out(t, layout.stride // 2, n_missing)

@@ -35,7 +35,7 @@ def state_table(
 def keep_embeddings(table: Table, fids: U64, now_s: int) -> None:
     """Give IDs their initial embeddings if they have none, and renew their TTL. Call check_update() first."""
     from trilith.ps.state.kernels.keep import keep_rows
-    from trilith.ps.table.arrays import as_fids
+    from trilith.ps.table.arrays import as_fids, scratch
     from trilith.ps.table.capacity import make_room
 
     table.advance_clock(now_s)
@@ -43,21 +43,21 @@ def keep_embeddings(table: Table, fids: U64, now_s: int) -> None:
     if table.spec.on_full == "error":
         make_room(rows, fids)
     removed = rows.room_for_removals(rows.most_removals(fids.size))
-    times = rows.clock_s, rows.epoch
-    keep_rows(rows.arrays, rows.layout, rows.policies, fids, *times, rows.capacity_rows, removed)
+    given = fids, rows.clock_s, rows.epoch, rows.capacity_rows, removed
+    keep_rows(rows.arrays, rows.layout, rows.policies, *given, *scratch())
 
 
 def add_label_counts(table: Table, fids: U64, updates: F32, now_s: int) -> None:
     """Apply a checked update to a table with the rule LabelCounts."""
     from trilith.ps.state.kernels.label_counts import add_counts
-    from trilith.ps.table.arrays import as_fids, for_kernel
+    from trilith.ps.table.arrays import as_fids, for_kernel, scratch
 
     rows, limit = table.rows, cast("LabelCounts", table.spec.rule).max_rows
     rows.advance_clock(now_s)
     taken = rows.accepted(fids)
     given = as_fids(fids[taken]), for_kernel(updates[taken]).reshape(-1), limit, rows.clock_s
     removed = rows.room_for_removals(3 * fids.size)
-    add_counts(rows.arrays, rows.layout, rows.policies, rows.epoch, *given, removed)
+    add_counts(rows.arrays, rows.layout, rows.policies, rows.epoch, *given, removed, *scratch())
 
 
 def _attach(table: Table, fids: U64, rows: F32, now_s: int) -> None:

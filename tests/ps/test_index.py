@@ -17,6 +17,8 @@ from tests.ps.fids import (
 from trilith.ps.buckets import bucket_of
 from trilith.ps.kernels import index
 from trilith.ps.optimizers import Sgd
+from trilith.ps.state.label_counts import LabelCounts
+from trilith.ps.state.tables import add_label_counts, keep_embeddings
 from trilith.ps.table import Table, TableSpec
 
 
@@ -66,8 +68,29 @@ def test_a_hundred_thousand_keys_fill_their_lines_well() -> None:
     for begin in range(0, len(fids), 12_500):
         table.push(gradients(fids[begin : begin + 12_500]), now_s=0)
     check_whole(table, fids, np.setdiff1d(rng.integers(0, 1 << 64, 1_000, np.uint64), fids))
-    assert len(fids) / (counter(table, index.N_LINES) * index.PLACES) > 0.85
-    assert counter(table, index.STASHED) == 0
+    (loaded := make(150_000)).load(table.export())
+    assert len(fids) / (counter(loaded, index.N_LINES) * index.PLACES) > 0.85
+    assert counter(table, index.STASHED) == counter(loaded, index.STASHED) == 0
+
+
+@pytest.mark.parametrize("write", ["push", "upsert", "keep", "count"])
+def test_every_kind_of_update_keeps_a_small_index_sparse(write: str) -> None:
+    rule = LabelCounts(10_000) if write == "count" else Sgd(learning_rate=1.0)
+    table, rows = (
+        Table(TableSpec("t", 3, rule, capacity_rows=60_000)),
+        np.ones((100, 3), np.float32),
+    )
+    for fids in np.split(fids_of(range(4_000)), 40):
+        if write == "push":
+            table.push(gradients(fids, 1.0, 3), now_s=0)
+        elif write == "upsert":
+            table.upsert(fids, rows, rows[:, :0], np.zeros(100, np.uint32))
+        elif write == "keep":
+            keep_embeddings(table, fids, 0)
+        else:
+            add_label_counts(table, fids, rows, 0)
+    assert table.contains(fids_of(range(4_000))).all()
+    assert counter(table, index.N_LINES) == 1_000
 
 
 ADVERSARIES = {

@@ -81,6 +81,21 @@ def test_a_full_table_may_evict_the_longest_unseen() -> None:
     assert table.stats().rows_evicted == 3
 
 
+def test_each_eviction_takes_the_oldest_of_the_next_32_rows() -> None:
+    table, hand = counting(capacity_rows=100, on_full="evict"), 0
+    fids = [*range(100)]
+    for fid in fids:
+        table.push(gradients(fids_of([fid])), now_s=0)
+    seen_s = [0] * 100
+    for now_s in range(1, 200):
+        again = now_s * 37 % 100
+        table.push(gradients(fids_of([fids[again], 100 + now_s])), now_s=now_s)
+        seen_s[again] = now_s
+        oldest = min(((hand + step) % 100 for step in range(32)), key=seen_s.__getitem__)
+        assert table.drain_removals().tolist() == fids_of([fids[oldest]]).tolist()
+        fids[oldest], seen_s[oldest], hand = 100 + now_s, now_s, hand + 32
+
+
 def test_a_batch_larger_than_the_table_evicts_from_itself() -> None:
     table = counting(capacity_rows=16, on_full="evict")
     for step in range(5):

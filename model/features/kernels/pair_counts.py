@@ -9,11 +9,13 @@ import numpy as np
 from trilith.base.arrays import F32, I64, U64, Int
 from trilith.base.jit.decorators import called_with, kernel
 from trilith.ps.kernels.hashing import mix64
+from trilith.ps.kernels.intrinsics import prefetch_line
 
 _IDENTITY = np.uint64((1 << 48) - 1)
 _MISSING_BUCKET = 1 << 32
 # Rounding leaves less than this many negatives in a row that has only positives.
 _ROUNDING = 1e-3
+_ONE, _TWO = np.uint64(1), np.uint64(2)
 
 
 @called_with(matrices="numbers rules edges codes members out")
@@ -62,31 +64,40 @@ def read_and_count(
     out: float32[n, any]. From column `first` on, NaN is replaced with three inputs per label and further key.
     prior: If not 0, the last two are whether the key was seen, and its odds with a prior of this many examples.
     """
-    width = rows.shape[1]
+    # Unsigned indexes need no check for negative values.
+    width, keys = rows.shape[1], places.shape[1]
     for slate in range(len(slates) - 1):
         for i in range(slates[slate], slates[slate + 1]):
-            whole, column = places[i, 0], first
+            own, inputs, following = places[i], out[i], places[min(i + 1, len(places) - 1)]
+            for key in range(keys):
+                prefetch_line(rows, following[key] * width)
+                prefetch_line(added, following[key] * width)
+            whole, column = own[0], np.uint64(first)
             for total in range(1, width, 2):
                 examples, weight = rows[whole, 0], rows[whole, total]
                 unit = weight / examples if weight > 0 else 1.0  # the mean sample weight
                 rate = (min(rows[whole, total + 1], weight) / unit + 0.5) / (weight / unit + 1)
-                for key in range(1, places.shape[1]):
-                    positives = max(rows[places[i, key], total + 1] / unit, 0.0)
-                    negatives = max(rows[places[i, key], total] / unit - positives, 0.0)
-                    if math.isnan(out[i, column]):
+                for key in range(1, keys):
+                    row = rows[np.uint64(own[np.uint64(key)])]
+                    seen, positives = np.float64(row[total]), np.float64(row[total + 1])
+                    if unit != 1:
+                        seen, positives = seen / unit, positives / unit
+                    positives = max(positives, 0.0)
+                    negatives = max(seen - positives, 0.0)
+                    if math.isnan(inputs[column]):
                         odds = (rate + positives) * (1 - rate) / ((1 - rate + negatives) * rate)
-                        out[i, column] = math.log(np.float32(odds))
-                        out[i, column + 1] = positives > _ROUNDING
-                        out[i, column + 2] = negatives > _ROUNDING
+                        inputs[column + _ONE] = positives > _ROUNDING
+                        inputs[column + _TWO] = negatives > _ROUNDING
+                        inputs[column] = math.log(np.float32(odds))
                         if prior:
                             odds = (prior + positives / rate) / (prior + negatives / (1 - rate))
-                            out[i, column + 1] = positives + negatives > _ROUNDING
-                            out[i, column + 2] = math.log(np.float32(odds))
-                    column += 3
+                            inputs[column + _ONE] = positives + negatives > _ROUNDING
+                            inputs[column + _TWO] = math.log(np.float32(odds))
+                    column += _ONE + _TWO
         for i in range(slates[slate], min(slates[slate + 1], len(amounts))):
             for word in range(width):
                 amount = amounts[i, word]
-                if amount != 0:
-                    for key in range(places.shape[1]):
-                        rows[places[i, key], word] += amount
-                        added[places[i, key], word] += amount
+                for key in range(keys if amount != 0 else 0):
+                    place = np.uint64(places[i, key])
+                    rows[place, word] += amount
+                    added[place, word] += amount

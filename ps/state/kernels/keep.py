@@ -12,7 +12,7 @@ from trilith.ps.kernels.index import ADMITTED, LIVE, thin_out
 from trilith.ps.kernels.intrinsics import load, store
 from trilith.ps.kernels.lanes import LANES, lanes_of, load_lanes, store_lanes
 from trilith.ps.kernels.layout import RowLayout, TableArrays
-from trilith.ps.kernels.lookup import GROUP, STAGES, advance
+from trilith.ps.kernels.lookup import prefetch_ahead
 from trilith.ps.kernels.policy import SlotPolicies
 from trilith.ps.kernels.push import admitted_row, create_row
 from trilith.ps.kernels.rows import see
@@ -28,21 +28,25 @@ def keep_rows(
     epoch: np.uint32,
     capacity_rows: Int,
     removed: U64,
+    mixed: U64,
+    found: I64,
 ) -> None:
     """Create the missing rows regardless of admission, and mark all rows as seen and changed.
 
     `removed` needs space for two more IDs for each of `fids`.
     """
+    admitted = t.counters[ADMITTED]
     for i in range(fids.shape[0]):
+        prefetch_ahead(t, layout.stride, fids, i, mixed, found)
         fid = load(fids, i)
-        mixed = mix64(fid)
-        row = living_row(t, layout, policies, fid, mixed, removed)
+        row = living_row(t, layout, policies, fid, mix64(fid), removed)
         if row < 0:
             if t.counters[LIVE] >= capacity_rows:
                 evict_one(t, layout, policies, removed)
             t.counters[ADMITTED] += 1
-            row = create_row(t, layout, policies, fid, mixed, now_s)
+            row = create_row(t, layout, policies, fid, mix64(fid), now_s)
         see(t, layout, row, now_s, epoch)
+    thin_out(t, layout.stride // 2, t.counters[ADMITTED] - admitted)
 
 
 @kernel
@@ -64,14 +68,9 @@ def merge_rows(
 ) -> None:
     """Set each admitted row's weights and optimizer state to offset + retention * current (ADR 0119)."""
     width, admitted = layout.width + layout.state_width, t.counters[ADMITTED]
-    in_lanes, groups = width // LANES * LANES, (fids.shape[0] + GROUP - 1) // GROUP
-    for i in range((1 - STAGES) * GROUP, fids.shape[0]):
-        if i % GROUP == 0:
-            # The staged lookup only prefetches, because inserts and evictions outdate its results.
-            ahead = i // GROUP + STAGES - 1
-            advance(t, layout.stride, layout.stride, fids, ahead, groups, mixed, found)
-        if i < 0:
-            continue
+    in_lanes = width // LANES * LANES
+    for i in range(fids.shape[0]):
+        prefetch_ahead(t, layout.stride, fids, i, mixed, found)
         fid, count = load(fids, i), np.int64(load(counts, i))
         row = living_row(t, layout, policies, fid, mix64(fid), removed)
         if row < 0:

@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import numpy as np
 
-from trilith.base.arrays import F32, U64, Int
+from trilith.base.arrays import F32, I64, U64, Int
 from trilith.base.jit.decorators import kernel
 from trilith.ps.kernels.expire import evict_one, living_row
 from trilith.ps.kernels.hashing import mix64
-from trilith.ps.kernels.index import ADMITTED, LIVE
+from trilith.ps.kernels.index import ADMITTED, LIVE, thin_out
+from trilith.ps.kernels.intrinsics import load, store
 from trilith.ps.kernels.layout import RowLayout, TableArrays
+from trilith.ps.kernels.lookup import prefetch_ahead
 from trilith.ps.kernels.policy import SlotPolicies
 from trilith.ps.kernels.push import create_row
 from trilith.ps.kernels.rows import see
@@ -31,24 +33,31 @@ def add_counts(
     max_rows: Int,
     now_s: Int,
     removed: U64,
+    mixed: U64,
+    found: I64,
 ) -> None:
     """Apply LabelCounts.merge() to the rows of `fids`. `removed` needs space for three more IDs for each."""
-    width = layout.width
+    width, admitted = layout.width, t.counters[ADMITTED]
     for i in range(len(fids)):
-        mixed = mix64(fids[i])
-        row = living_row(t, layout, policies, fids[i], mixed, removed)
+        prefetch_ahead(t, layout.stride, fids, i, mixed, found)
+        fid = load(fids, i)
+        row = living_row(t, layout, policies, fid, mix64(fid), removed)
         if row < 0:
             # The second eviction shrinks a table whose limit was lowered.
             for _ in range(min(t.counters[LIVE] + 1 - max_rows, 2)):
                 evict_one(t, layout, policies, removed)
             t.counters[ADMITTED] += 1
-            row = create_row(t, layout, policies, fids[i], mixed, now_s)
+            row = create_row(t, layout, policies, fid, mix64(fid), now_s)
         see(t, layout, row, now_s, epoch)
         at = row * layout.stride + layout.weights_at
         for word in range(width):
-            t.words[at + word] += updates[i * width + word]
+            store(t.words, at + word, load(t.words, at + word) + load(updates, i * width + word))
+        # Most rows are far below both limits, and need no division.
+        if load(t.words, at) <= MOST_RARE:
+            continue
         rate = t.words[at + 2] / t.words[at + 1] if t.words[at + 1] > 0 else 0.0
         excess = t.words[at] * max(min(rate, 1 - rate) / MOST_RARE, 1 / MOST_EXAMPLES)
         if excess > 1:
             for word in range(width):
                 t.words[at + word] /= excess
+    thin_out(t, layout.stride // 2, t.counters[ADMITTED] - admitted)

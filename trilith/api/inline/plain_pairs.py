@@ -51,7 +51,7 @@ class PlainPairs:
         negative, positive = np.ones((2, *rows.shape), np.float32)
         negative[:, -1] = 0
         self._negative, self._positive, self._keys = negative.ravel(), positive.ravel(), keys
-        buffers = [one.copy() for one in scratch()]
+        self._buffers = buffers = [one.copy() for one in scratch()]
         self._reads = [
             _bound(write_keys, *arguments),
             _bound(pull, table.reading, table.layout, table.policies, keys, rows.ravel(), *buffers),
@@ -72,7 +72,7 @@ class PlainPairs:
         weights = steps.dense_weights(STACKING)
         self._stack = _bound(add_terms_to_few, numbers, self._columns, weights, self._logit)
         fixed = table.arrays, table.layout, table.policies
-        varying = table.epoch, keys, self._positive, counts.max_rows, 0, table.removed
+        varying = table.epoch, keys, self._positive, counts.max_rows, 0, table.removed, *buffers
         add = compiled_for(add_counts, (*fixed, *varying))
         self._count, self._max_rows = partial(add, *fixed), counts.max_rows
         self._event_ts_us, self._now_s = -math.inf, 0
@@ -129,7 +129,9 @@ class PlainPairs:
         rows, keys = self._rows, self._keys
         if rows.is_closed:  # all keys get the same amounts
             keys = keys[rows.accepted(keys)]
-        self._count(rows.epoch, keys, amounts, self._max_rows, self._now_s, self._removed)
+        self._count(
+            rows.epoch, keys, amounts, self._max_rows, self._now_s, self._removed, *self._buffers
+        )
         if len(self._pending) == self._until_step:
             self.flush()
 
