@@ -243,7 +243,7 @@ def _splits_freely(plan: Plan, stage: Stage | None) -> bool:
     """Return whether several batches may be prepared as one, and split afterwards at any offset."""
     features = plan.examples.features
     return not (
-        features.is_live
+        any(enricher is not features.pairs for enricher in features.enrichers)
         or features.selection
         or features.slate_columns
         or plan.train.delay
@@ -265,6 +265,7 @@ def _counting(plan: Plan, clock: Clock, skips: Skips, partitions: Sequence[str])
     is_finite, is_fake = not isinstance(source, LiveSource), model.loss.name.startswith("fake")
     others = examples.explode, examples.sampling, examples.update_rule, plan.train.replay
     is_possible = _splits_freely(plan, stage) and not (any(others) or plan.train.unique or is_fake)
+    is_possible &= not examples.features.is_live
     is_possible &= is_finite or not (is_stepwise or model.is_layered)
 
     def read(span: Span) -> list[Prepared]:

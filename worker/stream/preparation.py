@@ -174,11 +174,17 @@ class Prepared:
         return replace(kept, arrivals=self.arrivals, raw=self.raw), left
 
     def split_every(self, n: int) -> Iterator[Prepared]:
-        """Split the batch into views of n records. Requires one example per record and no corrected times."""
+        """Split the batch into views of n records. Requires one example per record and no corrected times.
+
+        The counted examples, if any, must be those of `batch`.
+        """
         keys = self.keys
         for rows, part in self.records.split_every(n):
             own = None if keys is None else keys.between(part.begin, part.end)
-            yield Prepared(part, self.batch.part(rows, part.spans), keys=own, notes=self.notes)
+            batch, seen = self.batch.part(rows, part.spans), None
+            if self.seen is not None and batch.size:
+                seen = CountedExamples(batch, part.slate_starts, part.places)
+            yield Prepared(part, batch, keys=own, seen=seen, notes=self.notes)
 
 
 def prepare(
@@ -227,13 +233,27 @@ def _whole(
             yield raw, _prepared(raw, examples, clock, unique, Arrivals.of(raw, delay))
         elif size_at is None or raw.end - raw.begin <= (batch_size := size_at(raw.begin)):
             yield raw, _prepared(raw, examples, clock, unique)
-        elif (raw.event_ts_us < 0).any() or (whole := _prepared(raw, examples, clock, unique)).seen:
-            # Replacement times and catalog updates depend on the batch, so split first.
+        elif (whole := _prepared_together(raw, examples, clock, unique)) is None:
             for _, part in raw.split_every(batch_size):
                 yield part, _prepared(part, examples, clock, unique)
         else:
             for one in whole.split_every(batch_size):
                 yield raw, one
+
+
+def _prepared_together(
+    raw: MicroBatch, examples: ExampleSpec, clock: Clock, unique: UniqueEvents | None
+) -> Prepared | None:
+    """Prepare several batches as one, or return None if the result would depend on where they are split.
+
+    This is the case with replacement times, catalog updates and records that are only counted.
+    """
+    is_tallied = examples.features.is_live and only_counted(raw.columns) is not None
+    if is_tallied or (raw.event_ts_us < 0).any():
+        return None
+    # Pair counts, the only state of such a job, do not use ranks.
+    whole = _prepared(replace(raw, ranks=None), examples, clock, unique)
+    return whole if whole.seen is None or whole.seen.batch is whole.batch else None
 
 
 def _prepared(
