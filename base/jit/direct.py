@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, TypeVar, cast
 
 import numba
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
+
+_Fn = TypeVar("_Fn", bound="Callable[..., Any]")
 
 
 def compiled_for(kernel: Any, arguments: Iterable[object]) -> Callable[..., Any]:
@@ -15,3 +17,16 @@ def compiled_for(kernel: Any, arguments: Iterable[object]) -> Callable[..., Any]
     typeof: Any = numba.typeof
     found: Callable[..., Any] = kernel.compile(tuple(map(typeof, arguments)))
     return found
+
+
+def resolved_once(kernel: _Fn) -> _Fn:
+    """Return a function that skips a kernel's dispatch. All its calls must pass the same types."""
+    compiled: Callable[..., Any] | None = None
+
+    def call(*arguments: object) -> Any:
+        nonlocal compiled
+        if compiled is None:
+            compiled = compiled_for(kernel, arguments)
+        return compiled(*arguments)
+
+    return cast("_Fn", call)

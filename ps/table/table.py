@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 
 from trilith.base.errors import SpecError
+from trilith.base.jit.direct import resolved_once
 from trilith.ps.admission import AdmissionFilter
 from trilith.ps.block.block import TableCounter
 from trilith.ps.kernels import index, pull, push
@@ -42,6 +43,15 @@ _COUNTERS = {
     "rows_evicted": index.EVICTED,
     "occurrences_refused": index.REJECTED,
 }
+# Numba would otherwise inspect about 35 arguments at each call, which takes longer than a small batch.
+_pull, _merge_rows = resolved_once(pull.pull), resolved_once(merge_rows)
+_push_found, _push_missing = resolved_once(push.push_found), resolved_once(push.push_missing)
+
+
+def _flattened(gradients: RowGradients) -> tuple[F32, U32]:
+    """Return the gradients and their counts with the types for which the kernels are resolved."""
+    grads, counts = np.asarray(gradients.grads, np.float32), np.asarray(gradients.counts, np.uint32)
+    return for_kernel(grads).reshape(-1), for_kernel(counts)
 
 
 def _can_step_side_by_side(spec: TableSpec, hyper: F32) -> bool:
@@ -118,7 +128,7 @@ class Table:
         fids = as_fids(fids)
         out = np.empty((fids.size, rows.layout.width), dtype=np.float32)
         mixed, found = scratch()
-        missing = pull.pull(
+        missing = _pull(
             rows.reading, rows.layout, rows.policies, fids, out.reshape(-1), mixed, found
         )
         return out, int(missing)
@@ -129,7 +139,7 @@ class Table:
         layout = rows.layout._replace(weights_at=columns.start, width=len(columns))
         policies = rows.policies._replace(leading_zeros=layout.width)
         out = np.empty((fids.size, layout.width), np.float32)
-        pull.pull(rows.reading, layout, policies, as_fids(fids), out.reshape(-1), *scratch())
+        _pull(rows.reading, layout, policies, as_fids(fids), out.reshape(-1), *scratch())
         return out
 
     def evidence(self, fids: U64) -> F32:
@@ -139,7 +149,7 @@ class Table:
         column = rows.layout.state_at + optimizer.evidence_column(self.spec.state_width)
         layout = rows.layout._replace(weights_at=column, width=1)
         state, found = np.empty(there.sum(), np.float32), np.zeros(len(fids), np.float32)
-        pull.pull(rows.reading, layout, rows.policies, fids[there], state, *scratch())
+        _pull(rows.reading, layout, rows.policies, fids[there], state, *scratch())
         found[there] = optimizer.evidence(state[:, None])
         return found
 
@@ -179,14 +189,14 @@ class Table:
             make_room(rows, fids)
         counters = rows.arrays.counters
         admitted, rejected = counters.item(index.ADMITTED), counters.item(index.REJECTED)
-        grads, counts = for_kernel(gradients.grads).reshape(-1), for_kernel(gradients.counts)
+        grads, counts = _flattened(gradients)
         policies = rows.training_policies()
         given = rows.arrays, rows.layout, policies, fids, grads, counts, now_s, np.uint64(salt)
         room = rows.capacity_rows, rows.room_for_removals(rows.most_removals(fids.size))
         if gradients.projections is not None and gradients.grads.shape[1] > self.spec.width:
-            merge_rows(*given, rows.epoch, for_kernel(gradients.projections), *room, *scratch())
+            _merge_rows(*given, rows.epoch, for_kernel(gradients.projections), *room, *scratch())
         elif (missing := self._step(fids, grads, counts, now_s)).size:
-            push.push_missing(*given, rows.epoch, missing, missing.size, *room)
+            _push_missing(*given, rows.epoch, missing, missing.size, *room)
         return counters.item(index.ADMITTED) - admitted, counters.item(index.REJECTED) - rejected
 
     def update(self, gradients: RowGradients, *, now_s: int) -> None:
@@ -194,7 +204,7 @@ class Table:
 
         Call ps.table.checks.check_gradients() first.
         """
-        grads, counts = for_kernel(gradients.grads).reshape(-1), for_kernel(gradients.counts)
+        grads, counts = _flattened(gradients)
         self._step(as_fids(gradients.fids), grads, counts, self._advance(now_s))
 
     def _step(self, fids: U64, grads: F32, counts: U32, now_s: int) -> I64:
@@ -202,7 +212,7 @@ class Table:
         rows = self._rows
         given = rows.arrays, rows.layout, rows.policies, fids, grads, counts, now_s
         missing = np.empty(fids.size, dtype=np.int64)
-        return missing[: push.push_found(*given, rows.epoch, *scratch(), missing)]
+        return missing[: _push_found(*given, rows.epoch, *scratch(), missing)]
 
     def learn_examples(
         self,
