@@ -95,6 +95,7 @@ class TrainingMode:
     batch_size: Decision[int]
     grain: Grain
     growth: Growth | None
+    precision: Decision[str]
 
     def applied_to(self, train: TrainSection) -> TrainSection:
         return replace(
@@ -129,7 +130,8 @@ class RecipeInputs:
 
 def recipe_facts(recipe: ModelRecipe, mode: TrainingMode | None) -> dict[str, Any]:
     """Return the decisions that have a reason, by name, as JSON-compatible values."""
-    of_mode = {} if mode is None else {"updates": mode.updates, "batch_size": mode.batch_size}
+    shown = ("updates", "batch_size", "precision") if mode else ()
+    of_mode = {name: getattr(mode, name) for name in shown}
     return {
         name: {**to_builtins(one), "summary": _summary(one.value)}
         for name, one in (structs.asdict(recipe) | of_mode).items()

@@ -8,6 +8,8 @@ from typing import TYPE_CHECKING, NamedTuple
 
 import numpy as np
 
+from trilith.model.products import FLOAT32, Products
+
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
 
@@ -213,13 +215,14 @@ class Inputs:
     """The input of a forward pass: the batch, its lookups, and the parameters pulled for it.
 
     lookups and rows are keyed by table. rows[t] is float32[u, width], aligned with lookups[t].fids. dense
-    holds the dense variables by name.
+    holds the dense variables by name. The layers multiply with `products`, which only training replaces.
     """
 
     batch: Batch
     lookups: Mapping[str, Lookup]
     rows: Mapping[str, F32]
     dense: Mapping[str, F32]
+    products: Products = FLOAT32
 
     @property
     def numbers(self) -> F32:

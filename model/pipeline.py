@@ -17,9 +17,11 @@ from trilith.model.features import FeatureLayout
 from trilith.model.floor import FloorStage
 from trilith.model.label_outliers import extremes_shapes
 from trilith.model.model import LayeredModel
+from trilith.model.models.bfloat16 import fastest_products
 from trilith.model.models.linear import LINEAR
 from trilith.model.normalised import BaseRate, Normaliser
 from trilith.model.platt import CalibrationStage
+from trilith.model.products import FLOAT32, Products
 from trilith.model.scratch import SavedForward
 from trilith.model.stacking import NumericStackingStage, StackingStage, StatisticsFilter
 from trilith.model.stage import (
@@ -108,6 +110,11 @@ class Pipeline:
         """Whether the core supports forward_layered() and backward_layers()."""
         return isinstance(self.core, LayeredModel)
 
+    @cached_property
+    def _training_products(self) -> Products:
+        """The matrix products of training. The process that trains chooses them for its own CPU."""
+        return fastest_products() if self.spec.allows_bfloat16 else FLOAT32
+
     def dense_shapes(self) -> Mapping[str, DenseShape]:
         parts: list[Model | Stage | BaseRate] = [self.core, *self.inputs, self._base_rate]
         parts += [*self.offsets, *self.outputs]
@@ -141,7 +148,7 @@ class Pipeline:
         return logits, updates
 
     def forward(self, inputs: Inputs) -> F32:
-        logits = self.forward_core(inputs)
+        logits = self._forward_core(inputs, FLOAT32)
         for stage in self.outputs:
             logits = stage.apply(logits, inputs)
         return logits
@@ -172,9 +179,12 @@ class Pipeline:
         return logits
 
     def forward_core(self, inputs: Inputs) -> F32:
-        """Return the logits before the output stages. The core trains on their errors."""
+        """Return a training batch's logits before the output stages. The core trains on their errors."""
+        return self._forward_core(inputs, self._training_products)
+
+    def _forward_core(self, inputs: Inputs, products: Products) -> F32:
         updates: dict[str, F32] = {}
-        scores = self.core.forward(self._core_inputs(inputs, updates))
+        scores = self.core.forward(self._core_inputs(inputs, updates, products))
         logits = self._base_rate.batch_logits(scores, inputs)
         if self._shift and not inputs.has_labels:
             logits += self._shift
@@ -211,7 +221,8 @@ class Pipeline:
     def forward_layered(self, inputs: Inputs) -> Layered:
         """Do the work of prepare_examples() for a core with layers. `layers` includes the offsets."""
         updates: dict[str, F32] = {}
-        found = cast("LayeredModel", self.core).forward_layered(self._core_inputs(inputs, updates))
+        prepared = self._core_inputs(inputs, updates, self._training_products)
+        found = cast("LayeredModel", self.core).forward_layered(prepared)
         offsets = self._offsets(inputs.batch, inputs.dense, updates)
         logits = self._base_rate.batch_logits(found.logits, inputs) + offsets
         self._pending.put(inputs, (logits, updates))
@@ -237,12 +248,12 @@ class Pipeline:
                 if shapes[name].optimizer is None:
                     gradient *= np.float32(inputs.batch.size / self.spec.full_batch)
 
-    def _core_inputs(self, inputs: Inputs, updates: dict[str, F32]) -> Inputs:
+    def _core_inputs(self, inputs: Inputs, updates: dict[str, F32], products: Products) -> Inputs:
         batch = inputs.batch
         numbers = self.prepare(batch.dense, inputs.dense, None if batch.labels is None else updates)
-        if numbers is batch.dense:
-            return inputs
-        return Inputs(replace(batch, dense=numbers), inputs.lookups, inputs.rows, inputs.dense)
+        if numbers is not batch.dense:
+            batch = replace(batch, dense=numbers)
+        return Inputs(batch, inputs.lookups, inputs.rows, inputs.dense, products)
 
     def _for_linear(self, numbers: F32) -> F32:
         """Zero the prepared inputs that have no linear weight, in place."""

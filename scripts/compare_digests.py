@@ -18,6 +18,7 @@ from __future__ import annotations
 
 import argparse
 import json
+import os
 import sys
 import tempfile
 from dataclasses import asdict, dataclass, field
@@ -150,6 +151,7 @@ def parse_options() -> argparse.Namespace:
 def main() -> int:
     """Compare; 1 where something differs or fails."""
     options = parse_options()
+    os.environ.setdefault("TRILITH_BFLOAT16", "slow")  # older commits train only in float32
     outcomes: dict[str, Outcome] = {}
     try:
         with tree_of(options.against, options.checkout) as before:

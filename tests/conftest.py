@@ -54,6 +54,9 @@ sync_nothing()
 # Tests that want a report say where.
 os.environ["TRILITH_NO_REPORT"] = "1"
 
+# Results must not depend on the CPU that runs the tests. The tests of bfloat16 turn it on themselves.
+os.environ.setdefault("TRILITH_BFLOAT16", "slow")
+
 # A runner that spreads tests over processes tells them how wide its own terminal is.
 os.environ.pop("COLUMNS", None)
 

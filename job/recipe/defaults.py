@@ -17,6 +17,8 @@ from trilith.model.floor import FLOOR
 from trilith.model.heads import HeadsLoss
 from trilith.model.loss import LOGISTIC, LOSSES
 from trilith.model.models import MODELS
+from trilith.model.models.dcn import DcnModel
+from trilith.model.models.deepfm import DeepFmModel
 from trilith.model.models.linear import LINEAR
 from trilith.model.pipeline import Pipeline
 from trilith.model.stacking import STACKING, Stacking
@@ -117,6 +119,17 @@ class Defaults:
         label = self.job.settings.label
         return LOGISTIC if label is None else LOSSES[label.loss]
 
+    @property
+    def needs_float32(self) -> Decision[str] | None:
+        """The decision for float32 matrix products, or None if the CPU decides."""
+        if not isinstance(self.job.settings.model, DeepFmModel | DcnModel):
+            return Decision("float32")
+        if self.job.settings.train.precision == "float32":
+            return Decision("float32", "the job sets it", "train.precision")
+        if self.loss.numeric_labels:
+            return Decision("float32", "a regression may need more than the 8 bits of bfloat16")
+        return None
+
     def model_maker(
         self, layout: FeatureLayout, statistics: Statistics | None, stages: dict[str, object]
     ) -> Callable[[], Model]:
@@ -136,7 +149,8 @@ class Defaults:
         options |= {FLOOR: True} if self.recipe.floor.value else {}
         full = min(self.job.settings.train.batch_size or _FULL_BATCH, _FULL_BATCH)
         bias = self.recipe.initial_bias.value
-        spec = PipelineSpec(layout, self.loss, bias, self._shift, options, full)
+        allows_bfloat16 = self.needs_float32 is None
+        spec = PipelineSpec(layout, self.loss, bias, self._shift, options, full, allows_bfloat16)
         return partial(Pipeline, make_core, spec)
 
     def _module_inputs(self, statistics: Statistics) -> frozenset[str]:

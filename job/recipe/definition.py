@@ -31,7 +31,7 @@ _INNER_KEYS = {
 # The keys of `train` and `serve` that suit any model.
 _HOW_TO_RUN = {
     *("quarantine", "workers", "standbys", "prefetch_batches", "max_drift", "max_wait"),
-    *("active_workers", "memory", "on_full"),
+    *("active_workers", "memory", "on_full", "precision"),
     "random_share",
 }
 

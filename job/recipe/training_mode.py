@@ -1,4 +1,4 @@
-"""Decide how a job trains: per example or per batch, and with which batch sizes."""
+"""Decide how a job trains: per example or per batch, with which batch sizes, and in which precision."""
 
 from __future__ import annotations
 
@@ -11,6 +11,7 @@ from trilith.job.recipe.delay import delay_of
 from trilith.job.recipe.examples import heads_of
 from trilith.job.recipe.negatives import sampling_of
 from trilith.model.loss import LOGISTIC
+from trilith.model.models import bfloat16
 from trilith.model.models.recommender import RecommenderModel
 from trilith.ps.admission import AdmitAll
 from trilith.ps.optimizers import Kalman
@@ -74,7 +75,16 @@ def training_mode(
     reason = "the job sets it" if settings.train.batch_size else "the default for this model"
     reason += ", which grows in long streams" if growth else ""
     size = Decision(first, reason, "train.batch_size")
-    return TrainingMode(updates, size, grain.value, growth)
+    precision = Defaults(job).needs_float32 or _precision_of_cpu(is_local=is_local)
+    return TrainingMode(updates, size, grain.value, growth, precision)
+
+
+def _precision_of_cpu(*, is_local: bool) -> Decision[str]:
+    if not is_local:
+        return Decision("per worker", "bfloat16 if it is faster on the CPU", "train.precision")
+    if bfloat16.is_fast():
+        return Decision("bfloat16", "it is faster on this CPU", "train.precision")
+    return Decision("float32", "bfloat16 is not faster on this CPU", "train.precision")
 
 
 def _grain(given: RecipeInputs, optimizers: Sequence[Optimizer]) -> Decision[Grain]:

@@ -50,6 +50,12 @@ class TrainSection:
         256,
         default=None,
     )
+    precision: Literal["auto", "float32"] = key(
+        "Precision of the matrix products that train the layers of deepfm and dcn. auto: bfloat16 on CPUs "
+        "where it is faster, except for numeric labels. Weights, sums and serving always use float32.",
+        "float32",
+        default="auto",
+    )
     keep_adapting: bool | None = key(
         "Whether step sizes stop shrinking as the model ages. It sets the default `variance_floor` of "
         "kalman, and the `decay` of default optimizers. null: true, except in stores of earlier releases.",

@@ -14,6 +14,7 @@ if TYPE_CHECKING:
     from collections.abc import Mapping
 
     from trilith.base.arrays import F32
+    from trilith.model.batch import Inputs
     from trilith.model.graph import Value
     from trilith.model.scratch import Scratch
     from trilith.ps.dense import Parts
@@ -56,18 +57,18 @@ class CrossNet:
             shapes[self._variable(i, "bias")] = DenseShape((width,), parts=(parts,))
         return shapes
 
-    def forward(self, x0: F32, dense: Mapping[str, F32]) -> F32:
+    def forward(self, x0: F32, inputs: Inputs) -> F32:
         """Return the output (float32[n, D]) in scratch memory. x0 must not change before backward()."""
-        self._inputs = [x0]
+        self._inputs, dense, products = [x0], inputs.dense, inputs.products
         for i in range(self._layers):
             x = self._inputs[-1]
             z = self._matrix(i, "z", x)
             if self._rank is None:
-                np.matmul(x, dense[self._variable(i, "weight")], out=z)
+                products.output(x, dense[self._variable(i, "weight")], z)
             else:
                 low = self._low(i, "low", x)
-                np.matmul(x, dense[self._variable(i, "v")], out=low)
-                np.matmul(low, dense[self._variable(i, "u")], out=z)
+                products.output(x, dense[self._variable(i, "v")], low)
+                products.output(low, dense[self._variable(i, "u")], z)
             out = self._matrix(i, "out", x)
             cross(x0, x, z, dense[self._variable(i, "bias")], out)
             self._inputs.append(out)
@@ -82,12 +83,12 @@ class CrossNet:
             x = x0 * (z + dense[self._variable(i, "bias")]) + x
         return x
 
-    def backward(self, dout: F32, dense: Mapping[str, F32], grads: dict[str, F32]) -> F32:
+    def backward(self, dout: F32, inputs: Inputs, grads: dict[str, F32]) -> F32:
         """Return the gradient of x0 in scratch memory, and put the variables' summed gradients in `grads`.
 
         dout: float32[n, D], the gradient of the output. It is overwritten.
         """
-        x0 = self._inputs[0]
+        x0, dense, products = self._inputs[0], inputs.dense, inputs.products
         dx0 = self._scratch.matrix(f"{self._name}.dx0", *x0.shape)
         dx0.fill(0)
         dz = self._scratch.matrix(f"{self._name}.dz", *x0.shape)
@@ -98,14 +99,14 @@ class CrossNet:
             cross_gradient(x0, self._matrix(i, "z", x), dout, dx0, dz, dbias)
             grads[self._variable(i, "bias")] = dbias
             if self._rank is None:
-                grads[self._variable(i, "weight")] = x.T @ dz
-                np.matmul(dz, dense[self._variable(i, "weight")].T, out=through)
+                grads[self._variable(i, "weight")] = products.weight_gradient(x, dz)
+                products.input_gradient(dz, dense[self._variable(i, "weight")], through)
             else:
                 low, dlow = self._low(i, "low", x), self._low(0, "dlow", x)
-                grads[self._variable(i, "u")] = low.T @ dz
-                np.matmul(dz, dense[self._variable(i, "u")].T, out=dlow)
-                grads[self._variable(i, "v")] = x.T @ dlow
-                np.matmul(dlow, dense[self._variable(i, "v")].T, out=through)
+                grads[self._variable(i, "u")] = products.weight_gradient(low, dz)
+                products.input_gradient(dz, dense[self._variable(i, "u")], dlow)
+                grads[self._variable(i, "v")] = products.weight_gradient(x, dlow)
+                products.input_gradient(dlow, dense[self._variable(i, "v")], through)
             dout += through
         dx0 += dout
         return dx0

@@ -87,8 +87,8 @@ class Dcn:
         logits = linear_logits(inputs.dense[LINEAR], inputs.batch.dense)
         self._embedding.forward(inputs, logits, x0)
         x0[:, self._embedding.width :] = inputs.batch.dense
-        crossed = self._cross.forward(x0, inputs.dense)
-        deep = self._mlp.forward(x0 if self._parallel else crossed, inputs.dense)
+        crossed = self._cross.forward(x0, inputs)
+        deep = self._mlp.forward(x0 if self._parallel else crossed, inputs)
         logits += deep @ inputs.dense[_OUT_DEEP]
         if self._parallel:
             logits += crossed @ inputs.dense[_OUT_CROSS]
@@ -108,14 +108,14 @@ class Dcn:
         summed = {_OUT_DEEP: dlogits @ deep}
         ddeep = self._scratch.matrix("ddeep", *deep.shape)
         np.multiply(dlogits[:, None], inputs.dense[_OUT_DEEP], out=ddeep)
-        dx = self._mlp.backward(ddeep, inputs.dense, summed)
+        dx = self._mlp.backward(ddeep, inputs, summed)
         if self._parallel:
             summed[_OUT_CROSS] = dlogits @ crossed
             dcrossed = self._scratch.matrix("dcrossed", *crossed.shape)
             np.multiply(dlogits[:, None], inputs.dense[_OUT_CROSS], out=dcrossed)
-            dx += self._cross.backward(dcrossed, inputs.dense, summed)
+            dx += self._cross.backward(dcrossed, inputs, summed)
         else:
-            dx = self._cross.backward(dx, inputs.dense, summed)
+            dx = self._cross.backward(dx, inputs, summed)
         rows = self._embedding.backward(inputs, dlogits, dx)
         mean = np.float32(1.0 / max(len(dlogits), 1))
         for name, grad in summed.items():

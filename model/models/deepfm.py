@@ -71,7 +71,7 @@ class DeepFm:
         x = self._scratch.matrix("x", inputs.batch.size, self._product.width)
         sums = self._embedding.forward_pairs(inputs, logits, x, columns)
         x[:, x.shape[1] - self._layout.dense_width :] = inputs.batch.dense
-        h = self._mlp.forward(x, inputs.dense)
+        h = self._mlp.forward(x, inputs)
         deep = h @ inputs.dense[_OUT]
         logits += deep
         self._pending.put(inputs, (columns, x, sums, h))
@@ -133,7 +133,7 @@ class DeepFm:
         grads: dict[str, F32] = {_OUT: means @ h}
         dh = self._scratch.matrix("dh", *h.shape)
         np.multiply(means[:, None], inputs.dense[_OUT], out=dh)
-        return grads, self._mlp.backward(dh, inputs.dense, grads)
+        return grads, self._mlp.backward(dh, inputs, grads)
 
 
 @section

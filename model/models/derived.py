@@ -135,6 +135,7 @@ class DerivedModel:
             {**inputs.lookups, _TABLE: lookup},
             {**inputs.rows, _TABLE: rows.reshape(-1, self.row_width)},
             inputs.dense,
+            inputs.products,
         )
 
     def _passed_on(self, inputs: Inputs, found: Gradients) -> Gradients:

@@ -19,7 +19,9 @@ if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
     from trilith.base.arrays import F32
+    from trilith.model.batch import Inputs
     from trilith.model.graph import Value
+    from trilith.model.products import Products
     from trilith.model.scratch import Scratch
     from trilith.ps.dense import Parts
 
@@ -31,27 +33,26 @@ _SAMPLED_EXAMPLES = 16
 class Product(Protocol):
     """An interface for a layer's matrix multiplication and its gradient."""
 
-    def forward(self, x: F32, weight: F32, out: F32) -> None:
+    def forward(self, x: F32, weight: F32, out: F32, products: Products) -> None:
         """Compute out = x @ weight, with shapes [n, width] = [n, D] @ [D, width]."""
         ...
 
-    def backward(self, x: F32, weight: F32, dout: F32, dx: F32) -> F32:
+    def backward(self, x: F32, weight: F32, dout: F32, dx: F32, products: Products) -> F32:
         """Return the weight gradient, summed over examples, and write the input gradient to `dx`."""
         ...
 
 
 class MatrixProduct:
-    def forward(self, x: F32, weight: F32, out: F32) -> None:
-        np.matmul(x, weight, out=out)
+    def forward(self, x: F32, weight: F32, out: F32, products: Products) -> None:
+        products.output(x, weight, out)
 
-    def backward(self, x: F32, weight: F32, dout: F32, dx: F32) -> F32:
+    def backward(self, x: F32, weight: F32, dout: F32, dx: F32, products: Products) -> F32:
         if len(x) >= _LEAST_EXAMPLES and x.shape[1] % WIDE == 0:
             sample = dout[:: len(x) // _SAMPLED_EXAMPLES]
-            if np.count_nonzero(sample != 0) <= _MOST_ACTIVE * sample.size:
+            if np.count_nonzero(sample != 0) <= _MOST_ACTIVE * products.cost * sample.size:
                 return _sparse_backward(x, weight, dout, dx)
-        np.matmul(dout, weight.T, out=dx)
-        dweight: F32 = x.T @ dout
-        return dweight
+        products.input_gradient(dout, weight, dx)
+        return products.weight_gradient(x, dout)
 
 
 def _sparse_backward(x: F32, weight: F32, dout: F32, dx: F32) -> F32:
@@ -90,7 +91,7 @@ class Mlp:
         self._widths = (sum(extent for _, extent in parts), *hidden)
         self._scratch = scratch
         plain = MatrixProduct()
-        self._products = [first or plain, *(plain for _ in hidden[1:])]
+        self._layers = [first or plain, *(plain for _ in hidden[1:])]
         self._outputs: list[F32] = []
 
     @property
@@ -105,12 +106,12 @@ class Mlp:
             shapes[self._bias(i)] = DenseShape((out,))
         return shapes
 
-    def forward(self, x: F32, dense: Mapping[str, F32]) -> F32:
+    def forward(self, x: F32, inputs: Inputs) -> F32:
         """Return the output (float32[n, out_width]) in scratch memory. x must not change before backward()."""
-        self._outputs = [x]
+        self._outputs, dense = [x], inputs.dense
         for i in range(len(self._widths) - 1):
             h = self._scratch.matrix(self._weight(i), len(x), self._widths[i + 1])
-            self._products[i].forward(self._outputs[-1], dense[self._weight(i)], h)
+            self._layers[i].forward(self._outputs[-1], dense[self._weight(i)], h, inputs.products)
             bias_relu(h, for_kernel(dense[self._bias(i)]))
             self._outputs.append(h)
         return self._outputs[-1]
@@ -125,18 +126,17 @@ class Mlp:
         layers = [(self._weight(i), self._bias(i)) for i in range(len(self._widths) - 1)]
         return PackedMlp(layers, self._widths, out)
 
-    def backward(self, dh: F32, dense: Mapping[str, F32], grads: dict[str, F32]) -> F32:
+    def backward(self, dh: F32, inputs: Inputs, grads: dict[str, F32]) -> F32:
         """Return the input gradient in scratch memory, and put the variables' summed gradients in `grads`.
 
         dh: float32[n, out_width], the gradient of the output. It is overwritten.
         """
         for i in reversed(range(len(self._widths) - 1)):
-            weight = dense[self._weight(i)]
-            below = self._outputs[i]
+            layer, weight, below = self._layers[i], inputs.dense[self._weight(i)], self._outputs[i]
             dbias = np.empty(weight.shape[1], np.float32)
             relu_gradient(self._outputs[i + 1], dh, dbias)
             dbelow = self._scratch.matrix(f"{self._name}.{i}.dx", *below.shape)
-            grads[self._weight(i)] = self._products[i].backward(below, weight, dh, dbelow)
+            grads[self._weight(i)] = layer.backward(below, weight, dh, dbelow, inputs.products)
             grads[self._bias(i)] = dbias
             dh = dbelow
         return dh

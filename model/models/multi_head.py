@@ -84,7 +84,7 @@ class MultiHeadDeepFm:
         x[:, fields * self._dim :] = inputs.batch.dense
         sums = vectors.sum(axis=1)
         pairs = np.float32(0.5) * (sums * sums - np.square(vectors).sum(axis=1))
-        bottoms = [mlp.forward(x, inputs.dense) for mlp in self._mlps]
+        bottoms = [mlp.forward(x, inputs) for mlp in self._mlps]
         logits: F32 = each[:, :, :heads].sum(axis=1)
         gates: list[F32] = []
         for number, head in enumerate(self._heads):
@@ -149,7 +149,7 @@ class MultiHeadDeepFm:
                 grads[f"{head}.gate"] = x.T @ dscores
                 dx += dscores @ inputs.dense[f"{head}.gate"].T
         for mlp, dbottom in zip(self._mlps, dbottoms, strict=True):
-            dx += mlp.backward(dbottom, inputs.dense, grads)
+            dx += mlp.backward(dbottom, inputs, grads)
         drows = self._scratch.matrix("drows", n, self._embedding.width)
         each = drows.reshape(n, fields, self.row_width)
         each[:, :, :heads] = means[:, None, :]

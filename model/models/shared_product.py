@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 import numpy as np
 
+from trilith.model.kernels.embedding import scatter
 from trilith.model.kernels.shares import add_shares, sum_shares
 
 if TYPE_CHECKING:
@@ -14,6 +15,7 @@ if TYPE_CHECKING:
     from trilith.base.arrays import F32, I64
     from trilith.model.batch import Inputs
     from trilith.model.features import FeatureLayout
+    from trilith.model.products import Products
     from trilith.model.scratch import Scratch
 
 # With fewer examples per row, summing precomputed rows costs as much as the full product.
@@ -58,6 +60,8 @@ class SharedProduct:
         self._shared: list[_SharedField] = []
         self._places = np.empty(0, np.int64)
         self._others = np.empty(0, np.int64)
+        # The weights of the inputs in x, from the last forward().
+        self._of_others: F32 = np.empty((0, 0), np.float32)
         self._taught: list[F32] = []
 
     @property
@@ -75,7 +79,7 @@ class SharedProduct:
             firsts, lasts = found.min(axis=1).tolist(), found.max(axis=1).tolist()
             for f, own, first, last in zip(fields.values(), found, firsts, lasts, strict=True):
                 u = last + 1 - first
-                if u * _EXAMPLES_PER_ROW > n:
+                if u * _EXAMPLES_PER_ROW > n * inputs.products.cost:
                     continue
                 rows, lines = slice(first, last + 1), slice(f * dim, (f + 1) * dim)
                 vectors = inputs.rows[table][rows, self._lead :]
@@ -95,29 +99,30 @@ class SharedProduct:
         columns[begins] = self._in_order[: np.count_nonzero(begins)]
         return columns
 
-    def forward(self, x: F32, weight: F32, out: F32) -> None:
+    def forward(self, x: F32, weight: F32, out: F32, products: Products) -> None:
         """Compute out = [all embeddings | dense inputs] @ weight, including the fields left out of x."""
         if not self._shared:
-            np.matmul(x, weight, out=out)
+            products.output(x, weight, out)
             return
-        np.matmul(x, weight[self._others], out=out)
+        self._of_others = weight[self._others]
+        products.output(x, self._of_others, out)
         shares = self._shares(weight)
         for field in self._shared:
             np.matmul(field.vectors, weight[field.lines], out=shares[field.shares])
         add_shares(shares.reshape(-1), self._places, weight.shape[1], out.reshape(-1))
 
-    def backward(self, x: F32, weight: F32, dout: F32, dx: F32) -> F32:
+    def backward(self, x: F32, weight: F32, dout: F32, dx: F32, products: Products) -> F32:
         """Return the weight gradient, and write the gradient of the embeddings in the input `x` to `dx`.
 
         Dense inputs get no gradient. For the low-cardinality fields, which are not in `x`, call add_to().
         """
         vectors = x.shape[1] - self._dense_width
         if not self._shared:
-            np.matmul(dout, weight[:vectors].T, out=dx[:, :vectors])
-            return x.T @ dout
-        np.matmul(dout, weight[self._others[:vectors]].T, out=dx[:, :vectors])
+            products.input_gradient(dout, weight[:vectors], dx)
+            return products.weight_gradient(x, dout)
+        products.input_gradient(dout, self._of_others[:vectors], dx)
         dweight = np.empty_like(weight)
-        dweight[self._others] = x.T @ dout
+        dweight[self._others] = products.weight_gradient(x, dout)
         sums = self._shares(weight)
         sum_shares(dout.reshape(-1), self._places, weight.shape[1], sums.reshape(-1))
         for field in self._shared:
@@ -127,9 +132,14 @@ class SharedProduct:
 
     def add_to(self, grads: Mapping[str, F32], scale: float) -> None:
         """After backward(), add the low-cardinality fields' scaled embedding gradients to `grads`."""
-        if self._shared:
-            for field, taught in zip(self._shared, self._taught, strict=True):
-                grads[field.table][field.rows, self._lead :] += np.float32(scale) * taught
+        times, lead, column = np.float32(scale), self._lead, self._in_order[:1]
+        for field, taught in zip(self._shared, self._taught if self._shared else (), strict=True):
+            rows, none = (
+                np.arange(field.rows.start, field.rows.stop),
+                np.zeros(len(taught), np.float32),
+            )
+            out = grads[field.table].reshape(-1)
+            scatter(none, taught.reshape(-1), times, column, rows, lead + self._dim, lead, out)
 
     def _shares(self, weight: F32) -> F32:
         return self._scratch.matrix("shares", self._shared[-1].shares.stop, weight.shape[1])

@@ -1,9 +1,12 @@
 """The backward pass that skips inactive units, against plain matrix products."""
 
+from functools import partial
+
 import numpy as np
 import pytest
 
 from trilith.model.models import mlp
+from trilith.model.products import FLOAT32
 
 
 def gradients(backward, n, width, units, share):
@@ -32,5 +35,5 @@ def test_the_gradients_are_right_for_any_share_of_active_units(shape, share):
 def test_only_large_sparse_batches_use_the_kernel(monkeypatch, n, width, share, expected):
     calls, kernel = [], mlp.sparse_backward
     monkeypatch.setattr(mlp, "sparse_backward", lambda *given: calls.append(kernel(*given)))
-    gradients(mlp.MatrixProduct().backward, n, width, 32, share)
+    gradients(partial(mlp.MatrixProduct().backward, products=FLOAT32), n, width, 32, share)
     assert len(calls) == expected

@@ -1,0 +1,122 @@
+"""Matrix products in bfloat16 for training, and the choice of the CPUs that use them (ADR 0137)."""
+
+from __future__ import annotations
+
+import logging
+import os
+from functools import cache
+from typing import TYPE_CHECKING
+
+import numpy as np
+
+from trilith.base.jit.kernel_target import native_target
+from trilith.model.models.kernels.bfloat16 import BLOCK, multiply, sum_outer_products
+from trilith.model.models.kernels.pair_tile import COLUMNS, ROWS
+from trilith.model.products import FLOAT32, Products
+from trilith.model.scratch import Scratch
+from trilith.ps.table.arrays import for_kernel
+
+if TYPE_CHECKING:
+    from trilith.base.arrays import F32
+
+logger = logging.getLogger(__name__)
+
+# For tests: "slow" or "fast" replaces the CPU's own speed in bfloat16. A CPU without the instruction emulates it.
+VARIABLE = "TRILITH_BFLOAT16"
+# With fewer multiplications, a call takes longer than it saves.
+_LEAST_WORK = 1 << 20
+
+
+class Bfloat16Products(Products):
+    """Products that round their operands to bfloat16, except for small ones. Not thread-safe."""
+
+    cost = 0.5
+
+    def __init__(self, *, is_native: bool) -> None:
+        self._is_native, self._scratch = is_native, Scratch()
+
+    def output(self, x: F32, weight: F32, out: F32) -> None:
+        if _is_small(len(x), *weight.shape):
+            super().output(x, weight, out)
+        else:
+            self._multiply(x, weight, out, transposes=False)
+
+    def input_gradient(self, dout: F32, weight: F32, dx: F32) -> None:
+        if _is_small(len(dout), *weight.shape):
+            super().input_gradient(dout, weight, dx)
+        else:
+            self._multiply(dout, weight, dx, transposes=True)
+
+    def weight_gradient(self, x: F32, dout: F32) -> F32:
+        (n, k), m = x.shape, dout.shape[1]
+        if _is_small(n, k, m) or len(dout) != n:  # NumPy reports a mismatch
+            return super().weight_gradient(x, dout)
+        out, depth = np.empty((k, m), np.float32), BLOCK // 2 + 1
+        scratch = self._buffers(depth * (k + COLUMNS), depth * (m + COLUMNS), out.size)
+        sum_outer_products(_flat(x), _flat(dout), n, out.reshape(-1), self._is_native, *scratch)
+        return out
+
+    def _multiply(self, x: F32, weight: F32, out: F32, *, transposes: bool) -> None:
+        (n, k), m = x.shape, weight.shape[not transposes]
+        if weight.size != k * m or len(out) != n or out.shape[1] < m or not out.flags.carray:
+            raise ValueError(f"cannot multiply {x.shape} and {weight.shape} into {out.shape}")
+        depth = (k + 1) // 2
+        left, panels = self._buffers(depth * ROWS, depth * (m + COLUMNS))
+        flat = out.reshape(-1)
+        multiply(_flat(x), _flat(weight), k, transposes, flat, self._is_native, left, panels)
+
+    def _buffers(self, *sizes: int) -> list[F32]:
+        return [self._scratch.matrix(str(at), 1, size)[0] for at, size in enumerate(sizes)]
+
+
+def _is_small(n: int, k: int, m: int) -> bool:
+    return min(n, k, m) < COLUMNS or n * k * m < _LEAST_WORK
+
+
+def _flat(matrix: F32) -> F32:
+    return for_kernel(matrix).reshape(-1)
+
+
+@cache
+def _cpu_features() -> frozenset[str]:
+    return frozenset(native_target().needs)
+
+
+def has_instruction() -> bool:
+    """Return whether this CPU has AVX-512 BF16."""
+    return {"avx512f", "avx512bw", "avx512bf16"} <= _cpu_features()
+
+
+def is_fast() -> bool:
+    """Return whether bfloat16 products beat float32 on this CPU. On Intel's CPUs, they are slower."""
+    if (assumed := os.environ.get(VARIABLE)) in ("slow", "fast"):
+        return assumed == "fast"
+    return has_instruction() and "sse4a" in _cpu_features()  # only AMD's CPUs have SSE4a
+
+
+def fastest_products() -> Products:
+    """Return the products for one model to train with on this CPU."""
+    is_usable = is_fast() and _passes_check()
+    return Bfloat16Products(is_native=has_instruction()) if is_usable else FLOAT32
+
+
+@cache
+def _passes_check() -> bool:
+    """Compare the products with float32 on small integers, for which both are exact. Warn if they differ."""
+    rng, products = np.random.default_rng(0), Bfloat16Products(is_native=has_instruction())
+    n, k, m = BLOCK + 3, 77, 69
+    x, weight, dout = (
+        rng.integers(-9, 10, shape).astype(np.float32) for shape in ((n, k), (k, m), (n, m))
+    )
+    out, dx = np.empty_like(dout), np.empty_like(x)
+    products.output(x, weight, out)
+    products.input_gradient(dout, weight, dx)
+    found = out, dx, products.weight_gradient(x, dout)
+    if all(map(np.array_equal, found, (x @ weight, dout @ weight.T, x.T @ dout))):
+        logger.info("the layers train with bfloat16 matrix products")
+        return True
+    logger.warning(
+        "bfloat16 matrix products give wrong results on this CPU, so the layers train in float32. "
+        "Please report this, and set train.precision: float32 to skip the check."
+    )
+    return False

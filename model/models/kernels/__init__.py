@@ -1,0 +1,1 @@
+"""The kernels of bfloat16 matrix products."""
