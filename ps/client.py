@@ -123,7 +123,7 @@ class RoutingClient(ShardHandle):
         """Start a pull, with one request to each shard that holds any of the requested data."""
         if len(self.shards) == 1:
             return self.shards[0].begin_pull(fids, dense=dense)
-        routes = {table: self.route(wanted) for table, wanted in fids.items()}
+        routes = {table: self._route(wanted) for table, wanted in fids.items()}
         parts = []
         for number, shard in enumerate(self.shards):
             part = {
@@ -215,8 +215,7 @@ class RoutingClient(ShardHandle):
             self._dense_owners[name] = dense_owner(name.removesuffix(WITH_STATE), self._map)
         return self._dense_owners[name]
 
-    def route(self, fids: U64) -> Route:
-        """Group feature IDs by the shard that owns them."""
+    def _route(self, fids: U64) -> Route:
         if fids.dtype != np.uint64 or fids.ndim != 1:
             raise ShapeError(f"feature IDs must be uint64[n], not {fids.dtype}{list(fids.shape)}")
         return route_of(fids, self._map, len(self.shards))
@@ -224,7 +223,7 @@ class RoutingClient(ShardHandle):
     def _split_rows(self, rows: Mapping[str, RowGradients]) -> list[dict[str, RowGradients]]:
         split: list[dict[str, RowGradients]] = [{} for _ in self.shards]
         for table, gradients in rows.items():
-            route = self.route(gradients.fids)
+            route = self._route(gradients.fids)
             grads = gradients.grads.take(route.order, axis=0)
             counts = gradients.counts[route.order]
             projections = gradients.projections
@@ -240,7 +239,7 @@ class RoutingClient(ShardHandle):
         split: list[dict[str, StateUpdate]] = [{} for _ in self.shards]
         for table, update in state.items():
             update.check(table)
-            route = self.route(update.fids)
+            route = self._route(update.fids)
             rows = update.rows.take(route.order, axis=0)
             for number, part in enumerate(split):
                 if route.has(number):

@@ -8,29 +8,35 @@ from __future__ import annotations
 
 from contextlib import ExitStack
 from dataclasses import replace
+from functools import cache
 from typing import TYPE_CHECKING, cast
 
 import numpy as np
 
 from trilith.ps.admission import AdmitAll
+from trilith.ps.buckets import bucket_of, even_shard_map
 from trilith.ps.dense import DenseStore
 from trilith.ps.example_push import learn_checked
 from trilith.ps.handle import LendingShard
 from trilith.ps.kernels.example_rows import RUN, room_for_rows
 from trilith.ps.messages import Push
 from trilith.ps.state.kernels.placed import place_rows
+from trilith.ps.table.arrays import as_fids
 from trilith.ps.table.checks import check_examples
 from trilith.ps.table.examples import Placed, for_lookups, learn_filtered
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from trilith.base.arrays import F32
-    from trilith.ps.client import Route, RoutingClient
+    from trilith.base.arrays import F32, U8
+    from trilith.ps.client import RoutingClient
     from trilith.ps.messages import ExamplePush, RowGradients
     from trilith.ps.shard import Shard
     from trilith.ps.shard_spec import ShardSpec
     from trilith.ps.table.examples import KalmanState, Lent
+
+
+_WORD_BYTES = 4
 
 
 def can_join(client: RoutingClient, specs: Sequence[ShardSpec]) -> bool:
@@ -52,39 +58,42 @@ def learn_jointly(client: RoutingClient, examples: ExamplePush) -> F32 | None:
     vectors = {} if examples.vectors is None else {examples.table: examples.vectors}
     parts = client.split(Push(*head, vectors, examples.statistics, None, examples.state))
     statistics = {key: grad for part in parts for key, grad in part.dense.items()}
-    route = client.route(examples.fids)
-    sizes = [len(route.fids[route.of(number)]) for number in range(len(parts))]
+    size = examples.fids.size
     with ExitStack() as locks:
         shards = [locks.enter_context(cast("LendingShard", at).lent()) for at in client.shards]
-        work = list(zip(shards, parts, sizes, strict=True))
-        if not all(shard.can_take(part, examples.table, size) for shard, part, size in work):
+        work = list(zip(shards, parts, strict=True))
+        if not all(shard.can_take(part, examples.table, size) for shard, part in work):
             return None
         dense = DenseStore((), 0)
         for shard in shards:
             dense.include(shard.dense)
             shard.budget.before_push()
         predictions = learn_checked(
-            _JointTable(examples.table, shards, parts, route),
+            _JointTable(examples.table, shards, parts),
             dense,
             replace(examples, statistics=statistics),
             now_s=0,
             salt=0,
             version=0,
         )
-        for shard, part, size in work:
-            shard.finish_push(part, size)
+        for shard, part in work:
+            shard.finish_push(part, size // len(work))
     return predictions
+
+
+@cache
+def _owned_buckets(shards: int) -> U8:
+    """Return uint8[shards, BUCKETS], with 1 where a shard owns a bucket."""
+    return np.equal.outer(np.arange(shards), even_shard_map(shards)).astype(np.uint8)
 
 
 class _JointTable:
     """One table of all shards, for one batch. Each shard uses its own event clock instead of `now_s`."""
 
-    def __init__(
-        self, name: str, shards: Sequence[Shard], parts: Sequence[Push], route: Route
-    ) -> None:
+    def __init__(self, name: str, shards: Sequence[Shard], parts: Sequence[Push]) -> None:
         self._tables, self._parts = [shard.table(name) for shard in shards], parts
         self._times_s = [shard.now_s(parts[0].event_ts_us) for shard in shards]
-        self.spec, self._route = self._tables[0].spec, route
+        self.spec = self._tables[0].spec
 
     def check_examples(self, examples: ExamplePush, *, now_s: int) -> None:
         del now_s
@@ -95,24 +104,24 @@ class _JointTable:
     ) -> F32:
         addresses = [table.rows.arrays.words.ctypes.data for table in self._tables]
         lowest = self._tables[addresses.index(min(addresses))].rows
-        route, places = self._route, np.empty(examples.fids.size, np.int64)
+        fids, places = as_fids(examples.fids), np.empty(examples.fids.size, np.int64)
+        buckets, owned = bucket_of(fids), _owned_buckets(len(addresses))
+        scratch = np.empty(RUN, np.uint64), np.empty(RUN + 2, np.int64)
         for number, table in enumerate(self._tables):
             table.advance_clock(self._times_s[number])
-            rows, fids = table.rows, route.fids[route.of(number)]
-            place_rows(
+            rows, shift = table.rows, (addresses[number] - min(addresses)) // _WORD_BYTES
+            given = (
                 rows.arrays,
                 rows.layout,
                 rows.policies,
                 fids,
-                np.arange(0, fids.size + RUN, RUN).clip(max=fids.size),
+                buckets,
+                owned[number],
                 rows.epoch,
-                rows.capacity_rows,
-                rows.room_for_removals(rows.most_removals(fids.size)),
-                *for_lookups(rows, room_for_rows(RUN)),
-                route.order[route.of(number)],
-                (addresses[number] - min(addresses)) // lowest.arrays.words.itemsize,
-                places,
             )
+            removed = rows.room_for_removals(rows.most_removals(fids.size))
+            lookups = for_lookups(rows, room_for_rows(RUN))
+            place_rows(*given, removed, *lookups, *scratch, shift, places)
         # Kernels do not check indexes, so offsets from the lowest table reach the rows of all tables.
         placed = Placed(lowest.arrays.words, lowest.layout._replace(stride=1), places)
         return learn_filtered(
