@@ -25,7 +25,7 @@ _LIMIT_BITS = int(np.float32(GRADIENT_LIMIT).view(np.int32))
 
 def check_gradient(where: str, grads: F32) -> None:
     """Raise NonFiniteGradientError if any gradient is NaN, infinite or above 1e15 in magnitude."""
-    flat = for_kernel(np.ascontiguousarray(grads, np.float32)).reshape(-1)
+    flat = for_kernel(np.asarray(grads, np.float32).ravel())
     if largest_magnitude(flat.view(np.int32)) > _LIMIT_BITS:
         raise NonFiniteGradientError(where, GRADIENT_LIMIT)
 

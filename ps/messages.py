@@ -1,4 +1,7 @@
-"""The messages that a shard receives and returns: pushes, pulled rows, receipts and statistics."""
+"""The messages that a shard receives and returns: pushes, pulled rows, receipts and statistics.
+
+Do not modify a message. Those of every round trip are not frozen, because that triples the time to create them.
+"""
 
 from __future__ import annotations
 
@@ -21,7 +24,7 @@ if TYPE_CHECKING:
 WITH_STATE = "\twith state"
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class RowGradients:
     """Summed gradients for the unique feature IDs of one table in one batch. Do not modify the arrays.
 
@@ -71,7 +74,7 @@ class Origin:
     fields: int
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class Push:
     """One batch's updates for one shard, which are applied atomically.
 
@@ -94,7 +97,7 @@ class Push:
     state: Mapping[str, StateUpdate] = field(default_factory=dict)
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class Pulled:
     """The weights that a worker read (pulled) from the shards. The caller owns the arrays.
 
@@ -151,7 +154,7 @@ class ExamplePush:
     slates: I64 | None = None
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class PushReceipt:
     """A shard's response to a gradient push. `applied` is False if it had already applied that batch."""
 

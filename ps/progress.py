@@ -51,7 +51,7 @@ class Progress:
 
     def salt(self) -> int:
         """Return a random seed derived from the stream offsets, so that a replay makes the same draws."""
-        return xxhash.xxh3_64_intdigest(str(self.records).encode())
+        return xxhash.xxh3_64_intdigest(b"%d" % self.records)
 
     def is_applied(self, spans: Spans, generation: int) -> bool:
         """Return True if a batch's stream offsets were already applied, and False if they come next.
@@ -62,8 +62,8 @@ class Progress:
             owner = self.owners.get(span.partition, generation)
             if generation < owner:
                 raise StaleGenerationError(span.partition, owner, generation)
-        is_next = [self._is_next(span) for span in spans]
-        if any(is_next) and not all(is_next):
+        is_next = [*map(self._is_next, spans)]
+        if True in is_next and False in is_next:
             repeated = spans[is_next.index(False)]
             raise PositionGapError(
                 repeated.partition,
@@ -71,7 +71,7 @@ class Progress:
                 repeated.begin,
                 repeated.end,
             )
-        return not any(is_next)
+        return True not in is_next
 
     def _is_next(self, span: Span) -> bool:
         """Return True if a batch's offsets come next, or False if already applied. Raises on a gap."""
@@ -92,8 +92,8 @@ class Progress:
             self.positions[span.partition] = span.end
             self.records += span.end - before
         self.event_ts_us = max(self.event_ts_us, event_ts_us)
-        known = [at for at in (self.ingest_us, ingest_us) if at is not None]
-        self.ingest_us = min(known, default=None)
+        if ingest_us is not None and (self.ingest_us is None or ingest_us < self.ingest_us):
+            self.ingest_us = ingest_us
         self.pushes_applied += 1
 
     def fence(self, owners: Mapping[str, int]) -> None:

@@ -121,19 +121,21 @@ class Shard:
             check_gradient(f"table {name!r}", gradients.grads)
         for name, update in push.state.items():
             self.table(name).check_update(update, now_s=now_s)
-        self._dense.check(push.dense)
+        if push.dense:
+            self._dense.check(push.dense)
 
         self.budget.before_push()
         salt = self._progress.salt()
-        created = rejected = 0
+        created = rejected = fids = 0
         for key, given in sorted(push.rows.items()):
             name = key.removesuffix(WITH_STATE)
             gradients = self._current(name, given, push.origin) if key == name else given
             made, turned_away = self._tables[name].push(gradients, now_s=now_s, salt=salt)
             created += made
             rejected += turned_away
+            fids += given.fids.size
         self._dense.apply(push.dense, push.origin, self._progress.pushes_applied)
-        self.finish_push(push, sum(gradients.fids.size for gradients in push.rows.values()))
+        self.finish_push(push, fids)
         return PushReceipt(applied=True, rows_created=created, rows_rejected=rejected)
 
     def begin_pull(self, fids: Mapping[str, U64], *, dense: bool) -> Done[Pulled]:
@@ -220,16 +222,15 @@ class Shard:
         return True
 
     def finish_push(self, push: Push | ExamplePush, fids: int) -> None:
-        """Apply the state updates of a batch that has trained `fids` IDs, and record its offsets."""
-        self._state.apply(push.state, self.now_s(push.event_ts_us))
-        self._advance(push, fids)
-
-    def _advance(self, push: Push | ExamplePush, fids: int) -> None:
-        """Record an applied batch, then scan for expired rows in proportion to the batch's size."""
+        """Apply the state updates of a batch that has trained `fids` IDs, record its offsets, and expire some rows."""
+        now_s = self._progress.now_s(push.event_ts_us)
+        if push.state:
+            self._state.apply(push.state, now_s)
         self.gradient_delay += _DELAY_RATE * (self._delay(push.origin) - self.gradient_delay)
         self._progress.advance(push.spans, push.generation, push.event_ts_us, push.ingest_us)
         budget_rows = max(_EXPIRY_FLOOR_ROWS, _EXPIRY_ROWS_PER_FID * fids)
-        self.expire(self._progress.now_s(push.event_ts_us), budget_rows)
+        for table in self._tables.values():
+            table.expire(now_s=now_s, budget_rows=budget_rows)
         self.budget.after_push()
         self._state.remove_orphans()
 

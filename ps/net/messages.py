@@ -120,7 +120,7 @@ def read_push_request(message: ArrayMessage) -> Push:
     _expect(message, MessageKind.PUSH)
     event_ts_us, has_ingest, ingest_us, generation, version, fields, weight, *ends = message.numbers
     fids, grads, counts, projections, dense, state_fids, state = message.groups
-    if not (min(generation, version) >= 0 and 0 <= fields <= _MOST_FIELDS and 0 <= weight <= 1):
+    if generation < 0 or version < 0 or not (0 <= fields <= _MOST_FIELDS and 0 <= weight <= 1):
         raise CorruptMessageError("a push has an invalid fencing token or origin")
     if not (
         fids.keys() == grads.keys() == counts.keys() >= projections.keys()

@@ -18,6 +18,7 @@ from __future__ import annotations
 import struct
 from contextlib import contextmanager
 from enum import IntEnum
+from functools import lru_cache
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 import msgpack
@@ -117,7 +118,7 @@ def pack(
     labels: tuple[str, ...] = (),
 ) -> Packed:
     """Encode an array message without copying its arrays. Raises ShapeError."""
-    form, listed, dimensions = _FORMS[kind], [], list[int]()
+    form, listed, values = _FORMS[kind], [], [*numbers]
     parts: list[Any] = [b""]
     for group, arrays in enumerate(groups):
         for name, array in arrays.items():
@@ -128,17 +129,18 @@ def pack(
                     f"{dtype.name}{'' if rank is None else f' of rank {rank}'}"
                 )
             listed.append((group, name, array.ndim))
-            dimensions += array.shape
+            values += array.shape
             parts += np.ascontiguousarray(array), _GAPS[array.nbytes & 7]
     try:
-        parts[0] = struct.pack(_format(form, len(labels), len(dimensions)), *numbers, *dimensions)
+        parts[0] = _head(kind, len(labels), len(values) - len(numbers)).pack(*values)
     except struct.error as error:
         raise ShapeError(f"cannot encode a {kind.name.lower()} message ({error})") from error
     return (kind, labels, tuple(listed)), parts
 
 
-def _format(form: _Form, labels: int, dimensions: int) -> str:
-    return f"<{form.numbers}{form.per_label * labels}{dimensions}Q"
+@lru_cache(1_024)
+def _head(kind: int, labels: int, dimensions: int) -> struct.Struct:
+    return struct.Struct(f"<{_FORMS[kind].numbers}{_FORMS[kind].per_label * labels}{dimensions}Q")
 
 
 def join_messages(messages: Iterable[Packed], sent: dict[Description, int]) -> bytearray:
@@ -211,9 +213,9 @@ class Layout:
         if (form := _FORMS.get(self._kind)) is None:
             raise fields.malformed(f"has the unknown kind {self._kind}")
         self._labels = tuple(labels.text() for _ in range(labels.length))
-        self._groups = range(len(form.groups))
+        self._groups: list[dict[str, npt.NDArray[Any]]] = [{}] * len(form.groups)
         self._arrays: list[tuple[int, str, np.dtype[Any], slice]] = []
-        self._numbers = end = struct.calcsize(_format(form, labels.length, 0)) // 8
+        self._numbers = end = _head(self._kind, labels.length, 0).size // 8
         for entry in fields.entries("arrays", 3):
             group, name = entry.integer(most=len(form.groups) - 1), entry.text()
             _, dtype, rank = form.groups[group]
@@ -221,13 +223,13 @@ class Layout:
             self._arrays.append((group, name, dtype, slice(begin, end)))
         if len({array[:2] for array in self._arrays}) < len(self._arrays):
             raise fields.malformed("lists an array twice")
-        self._head = struct.Struct(_format(form, labels.length, end - self._numbers))
+        self._head = _head(self._kind, labels.length, end - self._numbers)
 
     def read(self, body: memoryview, at: int) -> tuple[ArrayMessage, int]:
         """Return the message at an offset, and its end. struct and NumPy reject sizes that overrun `body`."""
         head = self._head.unpack_from(body, at)
         at += self._head.size
-        groups: list[dict[str, npt.NDArray[Any]]] = [{} for _ in self._groups]
+        groups = [*map(dict.copy, self._groups)]
         for group, name, dtype, shape in self._arrays:
             groups[group][name] = array = np.ndarray(head[shape], dtype, body, at)
             at += (array.nbytes + 7) & -8

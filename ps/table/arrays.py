@@ -20,6 +20,8 @@ if TYPE_CHECKING:
 A = TypeVar("A", bound=npt.NDArray[Any])
 
 _WORD_BYTES = 4
+# NumPy would convert a scalar type to a dtype at every use.
+UINT64, UINT32, FLOAT32 = np.dtype(np.uint64), np.dtype(np.uint32), np.dtype(np.float32)
 
 
 def reserve_arrays(stride: int, capacity_rows: int) -> TableArrays:
@@ -104,7 +106,7 @@ def scratch() -> tuple[U64, I64]:
 
 def as_fids(fids: U64) -> U64:
     """Return feature IDs as a contiguous array for kernels to read. Raises ShapeError unless uint64[n]."""
-    if fids.dtype != np.uint64 or fids.ndim != 1:
+    if fids.dtype != UINT64 or fids.ndim != 1:
         raise ShapeError(f"fids must be uint64[n], not {fids.dtype}{list(fids.shape)}")
     return for_kernel(fids)
 

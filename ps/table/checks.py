@@ -8,7 +8,7 @@ import numpy as np
 
 from trilith.base.errors import ShapeError
 from trilith.ps.merge_rules import AttachToEmbedding
-from trilith.ps.table.arrays import as_fids
+from trilith.ps.table.arrays import FLOAT32, UINT32, UINT64, as_fids
 
 if TYPE_CHECKING:
     from trilith.base.arrays import F32, U32, U64
@@ -22,19 +22,19 @@ def check_gradients(spec: TableSpec, gradients: RowGradients, *, with_state: boo
     n, width = gradients.fids.size, spec.width + (spec.state_width if with_state else 0)
     if spec.is_state:
         raise ShapeError(f"table {spec.name!r} is a state table and takes no gradients")
-    if gradients.fids.dtype != np.uint64 or gradients.fids.ndim != 1:
+    if gradients.fids.dtype != UINT64 or gradients.fids.ndim != 1:
         raise ShapeError(f"table {spec.name!r}: feature IDs must be uint64[n]")
-    if gradients.grads.shape != (n, width) or gradients.grads.dtype != np.float32:
+    if gradients.grads.shape != (n, width) or gradients.grads.dtype != FLOAT32:
         raise ShapeError(
             f"table {spec.name!r}: gradients for {n} feature IDs must be float32[{n}, {width}], "
             f"not {gradients.grads.dtype}{list(gradients.grads.shape)}"
         )
-    if gradients.counts.shape != (n,) or gradients.counts.dtype != np.uint32:
+    if gradients.counts.shape != (n,) or gradients.counts.dtype != UINT32:
         raise ShapeError(f"table {spec.name!r}: feature ID counts must be uint32[{n}]")
     projections = gradients.projections
     if with_state and projections is None:
         raise ShapeError(f"table {spec.name!r}: rows with optimizer state need retentions")
-    if projections is not None and (projections.shape != (n,) or projections.dtype != np.float32):
+    if projections is not None and (projections.shape != (n,) or projections.dtype != FLOAT32):
         raise ShapeError(f"table {spec.name!r}: projections must be float32[{n}]")
 
 
@@ -48,7 +48,7 @@ def check_update(spec: TableSpec, update: StateUpdate) -> None:
             raise ShapeError(
                 f"table {spec.name!r} is an embedding table and takes no state updates"
             )
-    elif update.rows.shape != shape or update.rows.dtype != np.float32:
+    elif update.rows.shape != shape or update.rows.dtype != FLOAT32:
         raise ShapeError(f"table {spec.name!r}: the state update must be float32{list(shape)}")
 
 

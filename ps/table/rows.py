@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import numpy as np
 
 from trilith.base.errors import TableFullError
+from trilith.base.jit.direct import resolved_once
 from trilith.ps.kernels import admit, delta, expire, index, layout, sketch
 from trilith.ps.table.arrays import as_fids, for_reading, reserve_arrays
 from trilith.ps.table.memory import commit, reserved_rows
@@ -31,6 +32,7 @@ _SAMPLED = 16
 _RANKED_WORDS, _TOP_RANK = 1 << 20, np.uint32(1 << 16)
 # Admission arrays that give every slot the probability 0.
 _ALL_SLOTS, _NEVER = np.ones(1 << 16, np.uint8), np.array([0, 0, admit.ADMIT_WITH_PROBABILITY, 0.0])
+_expire = resolved_once(expire.expire)
 
 
 @dataclass(frozen=True, slots=True)
@@ -204,7 +206,7 @@ class TableRows:
             return 0
         expired = int(self.arrays.counters[index.EXPIRED])
         room = self.room_for_removals(min(budget_rows, self.used))
-        expire.expire(self.arrays, self.layout, self.policies, budget_rows, room)
+        _expire(self.arrays, self.layout, self.policies, int(budget_rows), room)
         if not self.with_state:
             self.arrays.counters[index.REMOVED] = 0
         return int(self.arrays.counters[index.EXPIRED]) - expired

@@ -17,7 +17,7 @@ from trilith.ps.messages import TableStats
 from trilith.ps.optimizers import FtrlProximal
 from trilith.ps.state.kernels.keep import merge_rows
 from trilith.ps.table import bulk
-from trilith.ps.table.arrays import as_fids, for_kernel, scratch
+from trilith.ps.table.arrays import FLOAT32, UINT32, as_fids, for_kernel, scratch
 from trilith.ps.table.capacity import excess_rows, make_room
 from trilith.ps.table.checks import check_examples, check_gradients, check_update
 from trilith.ps.table.examples import NO_KALMAN_STATE, learn_filtered, learn_stepwise
@@ -31,6 +31,8 @@ if TYPE_CHECKING:
     from trilith.base.arrays import F32, I64, U32, U64, Bool
     from trilith.ps.block.block import TableDelta
     from trilith.ps.dense import DenseSpec
+    from trilith.ps.kernels.layout import RowLayout
+    from trilith.ps.kernels.policy import SlotPolicies
     from trilith.ps.messages import ExamplePush, RowGradients, StateUpdate
     from trilith.ps.optimizers import Optimizer
     from trilith.ps.table.examples import KalmanState
@@ -50,8 +52,8 @@ _push_found, _push_missing = resolved_once(push.push_found), resolved_once(push.
 
 def _flattened(gradients: RowGradients) -> tuple[F32, U32]:
     """Return the gradients and their counts with the types for which the kernels are resolved."""
-    grads, counts = np.asarray(gradients.grads, np.float32), np.asarray(gradients.counts, np.uint32)
-    return for_kernel(grads).reshape(-1), for_kernel(counts)
+    grads, counts = np.asarray(gradients.grads, FLOAT32), np.asarray(gradients.counts, UINT32)
+    return for_kernel(grads).ravel(), for_kernel(counts)
 
 
 def _can_step_side_by_side(spec: TableSpec, hyper: F32) -> bool:
@@ -88,6 +90,9 @@ class Table:
         self._can_step_side_by_side = _can_step_side_by_side(spec, policies.hyper)
         self._rows = TableRows(spec, policies, with_state=with_state)
         self._sealing = Sealing(self._rows)
+        # Only one thread writes, so pushes can share their scratch space.
+        self._scratch = scratch()
+        self._column_views: dict[range | None, tuple[RowLayout, SlotPolicies]] = {}
 
     def __getstate__(self) -> dict[str, Any]:
         """Return the memory in use, for pickle and copy. Raises SealInProgressError during a model update."""
@@ -126,18 +131,21 @@ class Table:
         """Return the weights like pull(), and the number of feature IDs that have no row."""
         rows = self._rows
         fids = as_fids(fids)
-        out = np.empty((fids.size, rows.layout.width), dtype=np.float32)
+        out = np.empty((fids.size, rows.layout.width), FLOAT32)
         mixed, found = scratch()
-        missing = _pull(
-            rows.reading, rows.layout, rows.policies, fids, out.reshape(-1), mixed, found
-        )
+        missing = _pull(rows.reading, rows.layout, rows.policies, fids, out.ravel(), mixed, found)
         return out, int(missing)
 
     def pull_with_state(self, fids: U64, columns: range | None = None) -> F32:
         """Return whole rows as ps.kernels.layout describes them, or adjacent columns. Missing rows are zeros."""
-        rows, columns = self._rows, columns or range(self._rows.layout.stride)
-        layout = rows.layout._replace(weights_at=columns.start, width=len(columns))
-        policies = rows.policies._replace(leading_zeros=layout.width)
+        rows = self._rows
+        if columns not in self._column_views:
+            wanted = columns or range(rows.layout.stride)
+            self._column_views[columns] = (
+                rows.layout._replace(weights_at=wanted.start, width=len(wanted)),
+                rows.policies._replace(leading_zeros=len(wanted)),
+            )
+        layout, policies = self._column_views[columns]
         out = np.empty((fids.size, layout.width), np.float32)
         _pull(rows.reading, layout, policies, as_fids(fids), out.reshape(-1), *scratch())
         return out
@@ -168,8 +176,9 @@ class Table:
 
     def check_room(self, fids: U64, *, now_s: int = 0) -> None:
         """Raise TableFullError if eviction is off and the IDs may not fit. Expired rows count as free."""
-        if self.spec.on_full == "error":
-            excess_rows(self._rows, fids, max(now_s, self._rows.clock_s))
+        rows = self._rows
+        if len(rows) + fids.size > rows.capacity_rows and self.spec.on_full == "error":
+            excess_rows(rows, fids, max(now_s, rows.clock_s))
 
     def check_examples(self, examples: ExamplePush, *, now_s: int = 0) -> None:
         """Raise ShapeError or TableFullError if the examples could not be trained on at now_s."""
@@ -185,16 +194,19 @@ class Table:
         now_s: The event time in seconds. salt: Varies the random admission decisions between calls.
         """
         rows, fids, now_s = self._rows, as_fids(gradients.fids), self._advance(now_s)
-        if self.spec.on_full == "error":
-            make_room(rows, fids)
         counters = rows.arrays.counters
+        is_tight = counters.item(index.LIVE) + fids.size > rows.capacity_rows
+        if is_tight and self.spec.on_full == "error":
+            make_room(rows, fids)
         admitted, rejected = counters.item(index.ADMITTED), counters.item(index.REJECTED)
         grads, counts = _flattened(gradients)
         policies = rows.training_policies()
         given = rows.arrays, rows.layout, policies, fids, grads, counts, now_s, np.uint64(salt)
         room = rows.capacity_rows, rows.room_for_removals(rows.most_removals(fids.size))
         if gradients.projections is not None and gradients.grads.shape[1] > self.spec.width:
-            _merge_rows(*given, rows.epoch, for_kernel(gradients.projections), *room, *scratch())
+            _merge_rows(
+                *given, rows.epoch, for_kernel(gradients.projections), *room, *self._scratch
+            )
         elif (missing := self._step(fids, grads, counts, now_s)).size:
             _push_missing(*given, rows.epoch, missing, missing.size, *room)
         return counters.item(index.ADMITTED) - admitted, counters.item(index.REJECTED) - rejected
@@ -212,7 +224,7 @@ class Table:
         rows = self._rows
         given = rows.arrays, rows.layout, rows.policies, fids, grads, counts, now_s
         missing = np.empty(fids.size, dtype=np.int64)
-        return missing[: _push_found(*given, rows.epoch, *scratch(), missing)]
+        return missing[: _push_found(*given, rows.epoch, *self._scratch, missing)]
 
     def learn_examples(
         self,
@@ -262,8 +274,9 @@ class Table:
 
     def _advance(self, now_s: int) -> int:
         """Advance the table and its admission filter to a push's time, and return the resulting clock."""
-        self._rows.advance_clock(now_s)
-        clock_s = self._rows.clock_s
+        if now_s > (clock_s := self._rows.clock_s):
+            self._rows.set_clock(now_s)
+            clock_s = self._rows.clock_s
         self.admission.advance(clock_s)
         self.grow_filter()
         return clock_s
