@@ -20,7 +20,7 @@ from trilith.model.model import DenseShape
 from trilith.model.normalised import Normaliser
 from trilith.model.stage import InputStage, OutputStage, PipelineSpec
 from trilith.ps.optimizers.kernels import stacking as terms
-from trilith.ps.optimizers.stacking import StackedRegression, examples_of
+from trilith.ps.optimizers.stacking import StackedRegression, add_terms, examples_of
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -163,7 +163,7 @@ class StackingStage(OutputStage):
         is_shifted = self._shift and not given.has_labels
         numbers = self._prepared(given.numbers, given.dense)
         found: F32 = logits - self._shift if is_shifted else logits.copy()
-        add = terms.add_terms_to_few if numbers.size <= BRIEF else terms.add_terms
+        add = terms.add_terms_to_few if numbers.size <= BRIEF else add_terms
         add(np.ascontiguousarray(numbers), self._columns, given.dense[self.variable], found)
         return found + self._shift if is_shifted else found
 

@@ -18,7 +18,7 @@ from trilith.model.recommender.candidates import ClickInput
 from trilith.model.recommender.exposure import view_weights
 from trilith.model.recommender.kernels.feed import NEXT_EVENT, POSITION, SMOOTHING, write_inputs
 from trilith.ps.optimizers.kernels import stacking as terms
-from trilith.ps.optimizers.stacking import StackedRegression, examples_of
+from trilith.ps.optimizers.stacking import StackedRegression, add_terms, examples_of
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -94,7 +94,7 @@ class ClickModel:
     def logits(self, parameters: F32, inputs: F32) -> F32:
         """Return the log odds of a click. A missing input adds nothing."""
         found = self._prior(inputs)
-        terms.add_terms(inputs, self._columns, parameters, found)
+        add_terms(inputs, self._columns, parameters, found)
         return found
 
     def probabilities(self, parameters: F32, inputs: F32) -> F32:

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, ClassVar, Literal
 
 import numpy as np
 
-from trilith.ps.optimizers.kernels.quantiles import write_samples
+from trilith.ps.optimizers.kernels.quantiles import BLOCK, write_samples
 from trilith.ps.optimizers.kernels.stacking import (
     INPUT,
     INPUTS,
@@ -22,6 +22,7 @@ from trilith.ps.optimizers.kernels.stacking import (
     MEAN,
     THRESHOLD,
     WEIGHT,
+    add_terms_in_blocks,
     add_to_bins,
     write_bins,
     write_centered,
@@ -148,6 +149,15 @@ def examples_of(values: F32, columns: I64, logits: F32, labels: F32, weights: F3
     samples[_LABEL], samples[_IMPORTANCE] = labels, 1 if weights is None else weights
     samples[_LOGIT] = np.fmax(np.fmin(logits, LARGEST_LOGIT), -LARGEST_LOGIT)
     return samples
+
+
+def add_terms(values: F32, columns: I64, terms: F32, logits: F32) -> None:
+    """Add each term's weight times its centered value to `logits` (float32[n]). NaN adds nothing.
+
+    values: float32[n, any]. columns: int64[k], the column of each input. terms: float32[2 + k + stumps, 4].
+    """
+    scratch = np.empty((values.shape[1], BLOCK), np.float32)
+    add_terms_in_blocks(values, columns, terms, logits, scratch)
 
 
 class _Fit:
@@ -309,7 +319,8 @@ def _boosted(samples: F32, errors: F32, curvatures: F32) -> Iterator[tuple[int, 
 
 
 def warm_up_stacking() -> None:
-    """Compile the kernels that fit a regression, which a warm-up batch is too small to reach."""
+    """Compile the kernels that fit and apply a regression, which a warm-up batch is too small to reach."""
     spec = StackedRegression(1, (0,), 1)
     weights, state = np.zeros(spec.shape, np.float32), np.zeros(spec.state_width(0), np.float32)
     spec.merge(weights, state, np.ones((2 + INPUTS, BUFFERED), np.float32))
+    add_terms(np.ones((1, 1), np.float32), np.zeros(1, np.int64), weights, np.ones(1, np.float32))

@@ -7,8 +7,8 @@ import pytest
 
 from trilith.base.errors import ShapeError
 from trilith.ps.dense import DenseSpec, DenseStore
-from trilith.ps.optimizers.kernels.stacking import add_terms, add_terms_to_few
-from trilith.ps.optimizers.stacking import BUFFERED, StackedRegression, examples_of
+from trilith.ps.optimizers.kernels.stacking import add_terms_to_few
+from trilith.ps.optimizers.stacking import BUFFERED, StackedRegression, add_terms, examples_of
 
 SPEC = StackedRegression(inputs=4, linear=(0, 1, 2), stumps=16)
 COLUMNS = np.arange(4)
@@ -138,3 +138,12 @@ def test_examples_that_an_earlier_release_buffered_are_fitted():
     assert state[2] == pytest.approx(
         fitted(x, logits, labels).state.ravel()[2], rel=0.15
     )  # the curvatures
+
+
+def test_both_kernels_give_the_same_bits():
+    x, logits, _, labels = stream(5_000)
+    terms, x[3, 0], x[4, 1] = fitted(x, logits, labels).weights, np.nan, 1e9
+    wide, columns, expected = np.hstack([x, x[:, ::-1] + 1]), np.array([7, 1, 5, 3]), logits.copy()
+    add_terms_to_few(wide, columns, terms, expected)
+    add_terms(wide, columns, terms, logits)
+    np.testing.assert_array_equal(logits, expected)

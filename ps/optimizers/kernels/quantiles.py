@@ -39,6 +39,8 @@ _GOLDEN = 0.6180339887498949
 _NEGLIGIBLE = 1e-12
 # The points between two neighboring quantiles, in a sketch that starts from quantiles.
 _SEEDS = 6
+# The examples whose inputs stay in the first-level cache while they are transposed.
+BLOCK = 32
 
 
 @called_with(matrices="values out")
@@ -50,10 +52,17 @@ def write_samples(values: F32, rows: I64, columns: I64, out: F32) -> None:
     """
     for i in range(len(rows)):
         out[0, i] = len(values) / len(rows)
+    for begin in range(0, len(rows), BLOCK):
+        block = rows[begin : begin + BLOCK]
+        for c in range(len(columns)):
+            own, column = out[1 + c, begin:], np.uint64(columns[c])
+            for i in range(len(block)):
+                own[i] = values[np.uint64(block[i]), column]
     for c in range(len(columns)):
+        own = out[1 + c]
         for i in range(len(rows)):
-            x = values[rows[i], columns[c]]
-            out[1 + c, i] = MISSING if x != x else min(max(x, -_LARGEST), _LARGEST)
+            x = own[i]
+            own[i] = MISSING if x != x else min(max(x, -_LARGEST), _LARGEST)
 
 
 @inlined

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 import numpy as np
 
 from trilith.base.jit.decorators import brief_kernel, called_with, inlined, kernel
-from trilith.ps.optimizers.kernels.quantiles import MISSING
+from trilith.ps.optimizers.kernels.quantiles import BLOCK, MISSING
 
 if TYPE_CHECKING:
     from trilith.base.arrays import F32, I64, U8, Int
@@ -18,55 +18,55 @@ INTERCEPT, LOGIT, INPUTS = 0, 1, 2
 WEIGHT, MEAN, INPUT, THRESHOLD = 0, 1, 2, 3
 # Bounds of linear terms. No statistic exceeds its bound, but a request can supply any value.
 LARGEST_LOGIT, LARGEST_INPUT = np.float32(12), np.float32(256)
-# The examples whose inputs stay in the first-level cache while all terms are added.
-_BLOCK = 32
 _ZERO, _ONE = np.float32(0), np.float32(1)
 
 
 @inlined
-def _add_terms(values: F32, columns: I64, terms: F32, logits: F32) -> None:
+def _add_terms(by_column: F32, columns: I64, terms: F32, logits: F32) -> None:
     stumps = INPUTS + len(columns)
     for i in range(len(logits)):
         bounded = min(max(logits[i], -LARGEST_LOGIT), LARGEST_LOGIT)
         logits[i] += terms[INTERCEPT, WEIGHT] + terms[LOGIT, WEIGHT] * (
             bounded - terms[LOGIT, MEAN]
         )
-    for begin in range(0, len(logits), _BLOCK):
-        block, out = values[begin : begin + _BLOCK], logits[begin : begin + _BLOCK]
-        for term in range(INPUTS, len(terms)):
-            weight, mean = terms[term, WEIGHT], terms[term, MEAN]
-            if weight == _ZERO:
-                continue
-            if term < stumps:
-                column = np.uint64(columns[term - INPUTS])
-                for i in range(len(out)):
-                    x = block[i, column]
-                    centered = min(max(x, -LARGEST_INPUT), LARGEST_INPUT) - mean
-                    out[i] += weight * (centered if x == x else _ZERO)
-            elif INPUTS <= terms[term, INPUT] < stumps:
-                column = np.uint64(columns[np.int64(terms[term, INPUT]) - INPUTS])
-                threshold = terms[term, THRESHOLD]
-                above, below = weight * (_ONE - mean), -weight * mean
-                for i in range(len(out)):
-                    x = block[i, column]
-                    out[i] += above * np.float32(x > threshold) + below * np.float32(x <= threshold)
+    for term in range(INPUTS, len(terms)):
+        weight, mean = terms[term, WEIGHT], terms[term, MEAN]
+        if weight == _ZERO:
+            continue
+        if term < stumps:
+            column = np.uint64(columns[term - INPUTS])
+            for i in range(len(logits)):
+                x = by_column[column, i]
+                centered = min(max(x, -LARGEST_INPUT), LARGEST_INPUT) - mean
+                logits[i] += weight * (centered if x == x else _ZERO)
+        elif INPUTS <= terms[term, INPUT] < stumps:
+            column = np.uint64(columns[np.int64(terms[term, INPUT]) - INPUTS])
+            threshold = terms[term, THRESHOLD]
+            above, below = weight * (_ONE - mean), -weight * mean
+            for i in range(len(logits)):
+                x = by_column[column, i]
+                logits[i] += above * np.float32(x > threshold) + below * np.float32(x <= threshold)
 
 
-@called_with(matrices="values terms")
+@called_with(matrices="values terms scratch")
 @kernel
-def add_terms(values: F32, columns: I64, terms: F32, logits: F32) -> None:
-    """Add each term's weight times its centered value to `logits` (float32[n]). NaN adds nothing.
-
-    values: float32[n, any]. columns: int64[k], the column of each input. terms: float32[2 + k + stumps, 4].
-    """
-    _add_terms(values, columns, terms, logits)
+def add_terms_in_blocks(values: F32, columns: I64, terms: F32, logits: F32, scratch: F32) -> None:
+    """Add the terms to transposed blocks, which vectorizes. See ps.optimizers.stacking.add_terms()."""
+    for begin in range(0, len(logits), BLOCK):
+        out = logits[begin : begin + BLOCK]
+        for i in range(len(out)):
+            row = values[begin + i]
+            for c in range(len(columns)):
+                column = np.uint64(columns[c])
+                scratch[column, i] = row[column]
+        _add_terms(scratch, columns, terms, out)
 
 
 @called_with(matrices="values terms")
 @brief_kernel
 def add_terms_to_few(values: F32, columns: I64, terms: F32, logits: F32) -> None:
-    """Run add_terms() without releasing the GIL, for small inputs."""
-    _add_terms(values, columns, terms, logits)
+    """Add the terms without releasing the GIL, for small inputs."""
+    _add_terms(values.T, columns, terms, logits)
 
 
 @called_with(matrices="examples terms out")
