@@ -199,9 +199,10 @@ class DenseStore:
     def __contains__(self, name: str) -> bool:
         return name in self._variables
 
-    def values(self) -> dict[str, F32]:
-        """Return a copy of every variable's weights, by name."""
-        return {name: variable.weights.copy() for name, variable in self._variables.items()}
+    def values(self, names: Iterable[str] | None = None) -> dict[str, F32]:
+        """Return a copy of the weights of the named variables, by default all."""
+        wanted = self._variables if names is None else names
+        return {name: self._known(name).weights.copy() for name in wanted}
 
     def words(self, name: str) -> F32:
         """Return a view of a variable's weights and optimizer state."""

@@ -5,7 +5,7 @@ All input is validated before any state changes.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Protocol
+from typing import TYPE_CHECKING, NamedTuple, Protocol
 
 from trilith.base.errors import ShapeError, SpecError
 from trilith.ps.gradients import check_gradient
@@ -15,7 +15,7 @@ from trilith.ps.table.examples import NO_KALMAN_STATE, KalmanState
 from trilith.ps.table.stepper import ExampleStepper
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping
+    from collections.abc import Callable, Mapping, Sequence
 
     from trilith.base.arrays import F32
     from trilith.ps.dense import DenseStore
@@ -42,6 +42,16 @@ class TrainedRows(Protocol):
     ) -> F32: ...
 
     def update(self, gradients: RowGradients, *, now_s: int) -> None: ...
+
+
+class OutputStages(NamedTuple):
+    """An ExamplePush's `observed` that uses only these variables of the store, so it need not block other pushes."""
+
+    observed: Callable[..., Mapping[str, F32]]
+    variables: Sequence[str]
+
+    def __call__(self, *arguments: object) -> Mapping[str, F32]:
+        return self.observed(*arguments)
 
 
 def check_optimizer(table: Table, examples: ExamplePush) -> None:

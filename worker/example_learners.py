@@ -25,6 +25,7 @@ from trilith.model.sample_weights import with_scaled_weights
 from trilith.model.slates import are_adjacent
 from trilith.model.stacking import STACKING
 from trilith.model.stage import PipelineSpec
+from trilith.ps.example_push import OutputStages
 from trilith.ps.handle import ExampleShard
 from trilith.ps.joint_shards import can_join, learn_jointly
 from trilith.ps.messages import WITH_STATE, ExamplePush, Pulled, Push, RowGradients
@@ -112,7 +113,10 @@ class ExampleLearner(SynchronousLearner):
         final: list[F32] = []
         if self._model.outputs and batch.size:
             observed = partial(self._observed, batch, examples, pulled.dense, final)
-            examples = replace(examples, observed=observed)
+            # Only the regression is slow. Its first batch reads other variables too.
+            is_slow = STACKING in pulled.dense and pulled.dense[STACKING].any()
+            stages = OutputStages(observed, [stage.variable for stage in self._model.outputs])
+            examples = replace(examples, observed=stages if is_slow else observed)
         try:
             predictions, push = self._train(examples, ready, pulled)
             unshrunk, predictions = final or (None, predictions)

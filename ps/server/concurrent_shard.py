@@ -3,16 +3,18 @@
 from __future__ import annotations
 
 import threading
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, TypeVar
 
 from trilith.base.errors import ForeignBlockError, NotLeadingError, SpecError
 from trilith.ps.block.log import BlockLog
 from trilith.ps.block.pieces import first_piece, last_piece, rows_piece
+from trilith.ps.example_push import OutputStages
 from trilith.ps.gradients import check_weights
+from trilith.ps.messages import WITH_STATE
 from trilith.ps.server.alignment import SharedAligner
-from trilith.ps.server.fair_lock import FairLock
+from trilith.ps.server.fair_lock import TwoStageLock
 from trilith.ps.server.uncommitted import SealedBlock, UncommittedBlocks
 from trilith.ps.status import ShardStatus
 
@@ -101,7 +103,9 @@ class ConcurrentShard:
         self._shard = shard
         if limits.rows_bytes and shard.budget.limit_bytes is None:
             shard.budget.limit_bytes = limits.rows_bytes // (shards if limits.is_shared else 1)
-        self._lock = FairLock()
+        self._lock = TwoStageLock()
+        # While a push trains its output stages: the earlier weights of their variables, for pulls.
+        self._outputs: dict[str, F32] = {}
         self._sealing = threading.Lock()
         self._is_leading = False
         self._aligner = SharedAligner()
@@ -139,18 +143,22 @@ class ConcurrentShard:
 
     def poll(self) -> RecentShardStatus:
         """Return the current status, or the previous one if the shard is busy."""
-        if self._lock.acquire(_POLL_S):
+        if self._lock.first.acquire(_POLL_S):
             try:
                 self._poll = _poll(self._shard, self._aligner)
             finally:
-                self._lock.release()
+                self._lock.first.release()
         return self._poll
 
     def pull(self, fids: Mapping[str, U64], *, dense: bool) -> Pulled:
         """Read weights for a worker. Raises NotLeadingError if this process is not the shard's leader."""
-        with self._lock:
+        with self._lock.first:
             self._must_lead("a pull")
-            return self._shard.begin_pull(fids, dense=dense).result()
+            outputs, pulled = self._outputs, self._shard.begin_pull(fids, dense=dense).result()
+        if not (dense and outputs):
+            return pulled
+        copies = {name: weights.copy() for name, weights in outputs.items()}
+        return replace(pulled, dense={**pulled.dense, **copies})
 
     def push(self, push: Push) -> PushReceipt:
         """Apply a worker's gradients. Raises NotLeadingError if this process is not the shard's leader."""
@@ -159,10 +167,28 @@ class ConcurrentShard:
             return self._shard.push(push)
 
     def learn_examples(self, examples: ExamplePush) -> F32 | None:
-        """Train one example at a time. Raises NotLeadingError if this process is not the shard's leader."""
-        with self._lock:
-            self._must_lead("per-example training")
-            return self._shard.learn_examples(examples)
+        """Train one example at a time. Raises NotLeadingError if this process is not the shard's leader.
+
+        Other workers may pull and train rows while this push trains its OutputStages (ADR 0136).
+        """
+        stages, dense = examples.observed, self._shard.dense
+        if not isinstance(stages, OutputStages) or any(
+            key.removesuffix(WITH_STATE) in stages.variables for key in examples.statistics
+        ):
+            with self._lock:
+                self._must_lead("per-example training")
+                return self._shard.learn_examples(examples)
+        with ExitStack() as second_stage:
+            with self._lock.first:
+                self._must_lead("per-example training")
+                predictions = self._shard.learn_examples(replace(examples, observed=None))
+                if predictions is None:
+                    return None
+                second_stage.enter_context(self._lock.second)
+                self._outputs = dense.values(stages.variables)
+                second_stage.callback(setattr, self, "_outputs", {})
+            dense.apply(stages(predictions, dense))
+        return predictions
 
     @contextmanager
     def lent(self) -> Iterator[Shard]:
@@ -404,7 +430,7 @@ class ConcurrentShard:
     def _finish(self) -> None:
         """Finish copying and publishing the changes of the model version that has just ended, if any."""
         while True:
-            with self._lock:
+            with self._lock.first:
                 if self._gathered is None and not self._shard.is_sealing:
                     return
                 # The shard returns each block only once, so keep it until it is published.
@@ -412,7 +438,7 @@ class ConcurrentShard:
             if self._gathered is not None:
                 # A diverged version stays here, and so blocks all later ones.
                 check_weights(self.spec, self._gathered)
-                with self._lock:
+                with self._lock.first:
                     self._hand_on(self._gathered, self._cut_rows)
                     self._gathered = None
                     return

@@ -1,4 +1,4 @@
-"""A first-in, first-out lock."""
+"""First-in, first-out locks."""
 
 from __future__ import annotations
 
@@ -17,6 +17,10 @@ class FairLock:
         self._changing = threading.Lock()
         self._waiting: deque[threading.Lock] = deque()
         self._held = False
+
+    def locked(self) -> bool:
+        """Return whether a thread holds the lock."""
+        return self._held
 
     def acquire(self, timeout_s: float | None = None) -> bool:
         """Acquire the lock. Return False after timeout_s, or wait indefinitely if that is None."""
@@ -48,3 +52,22 @@ class FairLock:
 
     def __exit__(self, *_: object) -> None:
         self.release()
+
+
+class TwoStageLock:
+    """A lock for work in two stages, so that one thread's first stage overlaps another's second.
+
+    A thread acquires `second` only while it holds `first`. Entering the whole lock excludes both stages.
+    """
+
+    def __init__(self) -> None:
+        self.first, self.second = FairLock(), FairLock()
+
+    def __enter__(self) -> None:
+        self.first.acquire()
+        if self.second.locked():
+            self.second.acquire()
+            self.second.release()
+
+    def __exit__(self, *_: object) -> None:
+        self.first.release()
