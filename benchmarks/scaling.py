@@ -4,6 +4,7 @@
     python -m benchmarks.scaling core-1x1 local-2x1              only these rows
     python -m benchmarks.scaling ray-8x2-statistics --log FOLDER
     python -m benchmarks.scaling local-1x1 ray-8x2 --examples 3000000    long enough to activate eight workers
+    python -m benchmarks.scaling core-1x1 local-2x1 --rounds 5 --after 530000 --examples 930000 --batch-size 4096
 
 A row is one command that trains on the whole log:
 
@@ -20,6 +21,11 @@ startup_cpu_s: the CPU seconds before and after that time. total_cpu_us and tota
 peak_mb: the highest sampled memory. active: the most workers that were active at once.
 log_loss: the progressive log loss. late_log_loss: the same in the last quarter of the metrics windows.
 CPU time and memory cover all processes, including Ray's. Starting the cluster itself is not counted.
+
+A young model has one active worker, and DeepFM's batches grow to 4,096 only after 2 million examples. To measure a mature
+job quickly, --after trains each kind of job once, and every row resumes from a copy of that store. Its training time
+then includes its checkpoints. --rounds alternates the rows, and reports the median ratio of each row's speed to that of the first row
+with the same statistics.
 """
 
 from __future__ import annotations
@@ -28,6 +34,7 @@ import argparse
 import json
 import os
 import re
+import shutil
 import sys
 import tempfile
 import time
@@ -81,13 +88,15 @@ _COLUMNS = {
 
 @dataclass(frozen=True, slots=True)
 class Row:
-    """One command to measure."""
+    """One command to measure. `start` is a store from which it resumes."""
 
     name: str
     runner: str
     workers: int = 1
     shards: int = 1
     statistics: bool = False
+    batch_size: int | None = None
+    start: Path | None = None
 
 
 def parse_row(name: str) -> Row:
@@ -148,10 +157,11 @@ def command_of(row: Row, log: Path, model: str, result: Path) -> list[str]:
         "status_page": "off",
     }
     size = {"workers": row.workers, "shards": row.shards}
-    if row.runner == "ray":
-        job |= {"cluster": size, "store": {"url": str(result.with_name("store"))}}
-    else:
-        job["train"] |= size
+    job.setdefault("cluster" if row.runner == "ray" else "train", {}).update(size)
+    if row.runner == "ray" or row.start:
+        job["store"] = {"url": str(result.with_name("store"))}
+    if row.batch_size:
+        job["train"]["batch_size"] = row.batch_size
     if row.statistics:
         job["statistics"] = "auto"
     file = result.with_name("job.yaml")
@@ -173,6 +183,8 @@ def measure(row: Row, log: Path, model: str, *flags: str) -> Figures:
     """Run a row's command with these further flags, and return its metrics."""
     with tempfile.TemporaryDirectory(prefix="trilith-") as folder:
         file = Path(folder, "result.json")
+        if row.start:
+            shutil.copytree(row.start, file.with_name("store"))
         command = [*command_of(row, log, model, file), *flags]
         usage, started_s = Usage(), time.monotonic()
         output = usage.run(command, _TIMEOUT_S)
@@ -182,7 +194,8 @@ def measure(row: Row, log: Path, model: str, *flags: str) -> Figures:
     late_examples = sum(window["examples"] for window in late)
     # The job logs this only if some workers are idle at some time.
     active = re.findall(r"active workers: (\d+)", output)
-    examples, cpu_s = result["examples"], usage.cpu_s(began_s, began_s + result["elapsed_s"])
+    examples = result["examples"] - result["examples_before"]
+    cpu_s = usage.cpu_s(began_s, began_s + result["elapsed_s"])
     return {
         "examples": examples,
         "examples_per_s": examples / result["elapsed_s"],
@@ -206,10 +219,32 @@ def warm_up(rows: Sequence[Row], log: Path, model: str) -> None:
         measure(local, log, model, "--max-examples", str(_WARM_UP_EXAMPLES))
 
 
-def measure_all(rows: Sequence[Row], log: Path, model: str, out: Path | None) -> None:
-    """Measure the rows in order, and report each at once. Ray runs only during its own rows."""
+def started(row: Row, log: Path, model: str, examples: int, folder: Path) -> Row:
+    """Return a row that resumes after this many examples. Rows of one kind share a store within `folder`."""
+    result = folder / f"start-{row.shards}-{row.statistics}" / "result.json"
+    row = replace(row, start=result.with_name("store"))
+    if not result.exists():
+        notify(f"training {row.name} on the first {examples:,} examples")
+        result.parent.mkdir()
+        command = command_of(replace(row, runner="local", workers=1), log, model, result)
+        Usage().run([*command, "--max-examples", str(examples)], _TIMEOUT_S)
+    return row
+
+
+def report_ratios(rows: Sequence[Row], speeds: Sequence[float]) -> None:
+    """Report each row's speed relative to the first row with the same statistics. `speeds` has whole rounds."""
+    rounds = np.reshape(speeds, (-1, len(rows)))
+    for at, row in enumerate(rows):
+        first = [other.statistics for other in rows].index(row.statistics)
+        if first < at:
+            low, median, high = np.quantile(rounds[:, at] / rounds[:, first], (0, 0.5, 1))
+            notify(f"{row.name} to {rows[first].name}: {median:.2f} ({low:.2f} to {high:.2f})")
+
+
+def measure_all(rows: Sequence[Row], log: Path, model: str, out: Path | None) -> list[float]:
+    """Measure and report the rows in order, and return their speeds. Ray runs only during its own rows."""
     notify(f"{'':22}" + "".join(f"{name:>15}" for name in _COLUMNS))
-    results = []
+    results, speeds = [], []
     for is_on_ray, group in groupby(rows, lambda row: row.runner == "ray"):
         with ray_cluster(rows) if is_on_ray else nullcontext() as address:
             for row in group:
@@ -217,9 +252,11 @@ def measure_all(rows: Sequence[Row], log: Path, model: str, out: Path | None) ->
                 cells = (f"{found[name]:15,.{places}f}" for name, places in _COLUMNS.items())
                 notify(f"{row.name:22}" + "".join(cells))
                 results.append({"row": row.name, **found})
+                speeds.append(found["examples_per_s"])
                 if out is not None:
                     out.parent.mkdir(parents=True, exist_ok=True)
                     out.write_text(json.dumps(results, indent=2) + "\n")
+    return speeds
 
 
 def main() -> None:
@@ -239,11 +276,15 @@ def main() -> None:
     )
     data.add_argument("--examples", type=int, help=f"size of the synthetic log ({EXAMPLES:,})")
     add("--model", default="deepfm", metavar="KIND", help="Trilith's model.kind (deepfm)")
+    add("--batch-size", type=int, help="train.batch_size (the model's default)")
+    add("--after", type=int, metavar="EXAMPLES", help="measure only the examples after these")
+    add("--rounds", type=int, default=1, help="how often to measure each row (1)")
     add("--no-warm-up", action="store_true", help="assume that the kernels are compiled")
     add("--quick", action="store_true", help="run a smoke test; its results are unreliable")
     add("--json", type=Path, metavar="FILE", help="write the results to this JSON file")
     options = parser.parse_args()
     rows = options.rows or [*map(parse_row, QUICK_ROWS if options.quick else ROWS)]
+    rows = [replace(row, batch_size=options.batch_size) for row in rows]
     if options.log and not any(options.log.glob("*.parquet")):
         parser.error(f"{options.log} has no *.parquet files")
     check_installed(sorted({row.runner for row in rows} & {"ray"}))
@@ -255,7 +296,9 @@ def main() -> None:
         if not options.no_warm_up:
             notify("compiling kernels")
             warm_up(rows, log, options.model)
-        measure_all(rows, log, options.model, options.json)
+        if options.after:
+            rows = [started(row, log, options.model, options.after, Path(folder)) for row in rows]
+        report_ratios(rows, measure_all(rows * options.rounds, log, options.model, options.json))
 
 
 if __name__ == "__main__":
