@@ -50,7 +50,7 @@ def planned(
     from trilith.job.planner import resolve
 
     job = job if isinstance(job, LoadedJob) else load_job(job)
-    plan = resolve(job, store=store, init_from=init_from, follow=follow)
+    plan = resolve(job, store=store, init_from=init_from, follow=follow, only_trains=True)
     return with_options(plan, max_examples=max_examples, keep_going=keep_going)
 
 

@@ -118,7 +118,8 @@ class Plan(ModelPlan):
             return self
         model, source = self.fit_model(learned), self.source
         before, now = (one.examples.optional_columns for one in (self, model))
-        if self.open_source is not None and {*now} - {*before}:
+        needs_strings = self.examples.id_columns - model.examples.id_columns
+        if self.open_source is not None and ({*now} - {*before} or needs_strings):
             source = self.open_source(model.examples)
         train = model.mode.applied_to(self.train) if model.mode else self.train
         return replace(self, **vars(model), source=source, train=train)
@@ -149,6 +150,16 @@ def source_columns(examples: ExampleSpec, train: TrainSection) -> tuple[str, ...
     of_events = () if train.unique is None else (train.unique.column,)
     of_labels = () if train.delay is None else train.delay.columns
     return tuple(dict.fromkeys([*examples.columns, *of_metrics, *of_events, *of_labels]))
+
+
+def id_columns(examples: ExampleSpec, train: TrainSection) -> frozenset[str]:
+    """Return the source columns of which training uses only the feature IDs."""
+    if (
+        train.delay is not None
+    ):  # waiting records are stored, and a later job may read their strings
+        return frozenset()
+    of_events = () if train.unique is None else (train.unique.column,)
+    return examples.id_columns.difference(train.metrics.columns, of_events)
 
 
 def spread(specs: Sequence[ShardSpec], shards: int) -> tuple[ShardSpec, ...]:

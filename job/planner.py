@@ -7,6 +7,7 @@ from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING
 
+from trilith.ingest.sources.id_fields import IdColumns
 from trilith.ingest.stream.events import live
 from trilith.job.data_notes.notes import data_notes
 from trilith.job.model_recipe import RecipeInputs
@@ -26,8 +27,9 @@ from trilith.job.opening.runtime import (
     train_section,
 )
 from trilith.job.opening.served import loop_of, served_scores
+from trilith.job.opening.source import open_source
 from trilith.job.opening.stages import check_stages, open_staged
-from trilith.job.plan import ModelPlan, Plan, source_columns
+from trilith.job.plan import ModelPlan, Plan, id_columns, source_columns
 from trilith.job.recipe.calibration import calibration_of
 from trilith.job.recipe.defaults import Defaults
 from trilith.job.recipe.definition import definition_of
@@ -91,6 +93,7 @@ def resolve(
     follow: bool = False,
     events_at: str | None = None,
     base: ModelSource | None = None,
+    only_trains: bool = False,
 ) -> Plan:
     """Build a job's full configuration. Raises JobFileError, or SourceError if its source is missing.
 
@@ -98,6 +101,7 @@ def resolve(
     working directory. `spread` gives the process counts of a cluster run, overriding the cluster section.
     `follow` waits for new records unless the job file says otherwise, and checks that feedback reaches
     training. `events_at` is the host:port of an events service to read the streams from, instead of the disk.
+    `only_trains` promises that only workers read the source, which may then leave out the strings of IDs.
     """
     settings, errors = job.settings, ErrorLocations(job.document)
     require(job.document)
@@ -155,14 +159,15 @@ def resolve(
     def open_all(examples: ExampleSpec) -> Source:
         needed = source_columns(examples, train)
         optional = dict.fromkeys([*examples.optional_columns, *columns_of(train.metrics.loop)])
-        return open_staged(
-            job,
-            needed,
-            errors,
-            also=[name for name in optional if name not in needed],
-            follow=follow,
-            events_at=events_at,
-        )
+        also = [name for name in optional if name not in needed]
+        opened = open_staged
+        # Drawn negatives replace some IDs of a record, whose line would then be wrong.
+        if only_trains and not (
+            settings.stages or (settings.negatives and settings.negatives.draw)
+        ):
+            names = id_columns(examples, train).difference(optional)
+            opened = partial(open_source, ids=IdColumns(names, examples.features.missing))
+        return opened(job, needed, errors, also=also, follow=follow, events_at=events_at)
 
     plan = Plan(
         **vars(model),

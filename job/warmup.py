@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 from functools import partial
+from itertools import islice
 from tempfile import TemporaryDirectory
 from typing import TYPE_CHECKING, Any, Literal
 
@@ -14,6 +15,7 @@ from trilith.base.clock import ManualClock
 from trilith.base.jit.parallel import run_compiling
 from trilith.ingest.errors import SourceError
 from trilith.ingest.sources.ordered import OrderedReader
+from trilith.ingest.stream.events import DEFAULT_CHUNK_ROWS, live
 from trilith.model.assemble import select
 from trilith.model.batch import Batch, FidColumn
 from trilith.model.errors import FeatureError
@@ -214,11 +216,15 @@ def _extract_first_rows(plan: Plan) -> None:
     if isinstance(getattr(plan.source, "reader", None), OrderedReader):
         return  # this reader would first read and sort everything
     try:
-        columns = next(iter(plan.source.read(plan.source.partitions()[0], 0))).columns
-        if plan.examples.explode is not None:
-            columns = plan.examples.explode.explode(columns.slice(0, _ROWS)).columns
-        plan.examples.assemble(columns, np.zeros(columns.num_rows, np.int64))
-    except (StopIteration, IndexError, SourceError, FeatureError):
+        for chunk in islice(plan.source.read(plan.source.partitions()[0], 0), 2):
+            columns = chunk.columns
+            if plan.examples.explode is not None:
+                columns = plan.examples.explode.explode(columns.slice(0, _ROWS)).columns
+            plan.examples.assemble(columns, np.zeros(columns.num_rows, np.int64))
+            # The later chunks of a large CSV file need other kernels (ADR 0138).
+            if chunk.span.end != DEFAULT_CHUNK_ROWS or live(plan.source) is not None:
+                return
+    except (IndexError, SourceError, FeatureError):
         return  # the run itself reports the error
 
 

@@ -12,7 +12,7 @@ from trilith.model.arrow import is_list, nulls, plain
 from trilith.model.batch import Batch, FidColumn
 from trilith.model.catalog_updates import UpdateRule
 from trilith.model.event_time import OffsetClock
-from trilith.model.features.categorical import MultiValued
+from trilith.model.features.categorical import Categorical, MultiValued
 from trilith.model.features.entries import is_missing
 from trilith.model.features.rows import InputRows
 from trilith.model.fids import is_anonymous, missing_fid, slot_prefix
@@ -98,6 +98,22 @@ class ExampleSpec:
     @property
     def columns(self) -> tuple[str, ...]:
         """The distinct names of the required raw columns."""
+        return tuple(dict.fromkeys(self._uses))
+
+    @property
+    def id_columns(self) -> frozenset[str]:
+        """The raw columns whose only use is to become the feature IDs of categorical features."""
+        if self.explode or self.features.computed or isinstance(self.label, EventWeights):
+            return frozenset()
+        uses = [*self._uses, *self.optional_columns]
+        for feature in self.features.features:
+            if type(feature) is not Categorical or feature.attribute_of or feature in self.named:
+                uses += feature.columns
+        return frozenset(name for name in self.features.columns if uses.count(name) == 1)
+
+    @property
+    def _uses(self) -> list[str]:
+        """The required raw columns, once for all features together and once for each other use."""
         if self.explode is None:
             named = [*self.features.columns, *self.label.columns]
             named += [] if self.weight is None else [self.weight.column]
@@ -111,7 +127,7 @@ class ExampleSpec:
             named += self._slate_columns
         if not isinstance(self.event_time, OffsetClock):
             named.append(self.event_time.column)
-        return tuple(dict.fromkeys(named))
+        return named
 
     @property
     def optional_columns(self) -> tuple[str, ...]:

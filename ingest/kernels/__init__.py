@@ -1,1 +1,1 @@
-"""Numba kernels for the joiner and for synthetic data."""
+"""Numba kernels for the joiner, for delimited text and for synthetic data."""

@@ -26,6 +26,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
 
     from trilith.ingest.sources.files import DataFile
+    from trilith.ingest.sources.id_fields import IdColumns
     from trilith.ingest.sources.localized_numbers import NumberNormalizer
 
 
@@ -48,11 +49,13 @@ class DelimitedReader:
         known: Sequence[str] = (),
         numbers: NumberNormalizer | None = None,
         last_lines: LastLines | None = None,
+        ids: IdColumns | None = None,
     ) -> None:
         """Create the reader. `known` lists column names, besides `select`, that help to find the header.
 
         numbers: Converts localized number formats.
         last_lines: Decides how to handle a last line without a newline.
+        ids: The columns that may be read as integers with the same feature IDs, instead of as strings.
         """
         if chunk_rows < 1:
             raise SourceSpecError(f"chunk_rows must be at least 1, not {chunk_rows}")
@@ -60,7 +63,7 @@ class DelimitedReader:
         self._select = select
         self._known = frozenset([*known, *(select or ())])
         self._chunk_rows = chunk_rows
-        self._numbers = numbers
+        self._numbers, self._ids = numbers, ids
         self._last_lines = last_lines or LastLines()
         # The parser for the last header, which most files share.
         self._parser: tuple[object, RecordParser] | None = None
@@ -120,7 +123,7 @@ class DelimitedReader:
         key, known = (file_format, encoding, list(names)), self._parser
         if known is not None and known[0] == key:
             return known[1]
-        parser = RecordParser(file_format, encoding, names, self._selected(file, names))
+        parser = RecordParser(file_format, encoding, names, self._selected(file, names), self._ids)
         self._parser = (key, parser)
         return parser
 

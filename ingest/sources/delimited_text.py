@@ -6,7 +6,7 @@ import codecs
 import re
 from dataclasses import replace
 from operator import attrgetter
-from typing import TYPE_CHECKING, Literal, cast
+from typing import TYPE_CHECKING, Any, Literal, cast
 
 import numpy as np
 import pyarrow as pa
@@ -25,12 +25,15 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
     from trilith.base.arrays import I64
+    from trilith.ingest.sources.id_fields import IdColumns
     from trilith.ingest.sources.records import RecordText
 
 __all__ = ["DelimitedFormat", "RecordParser", "parse_options"]
 
 # Replaces a multi-character delimiter before parsing, because Arrow accepts only one character.
 _UNIT_SEPARATOR = "\x1f"
+# Smaller chunks are not worth compiling the kernel that reads IDs.
+_LEAST_FOR_IDS = 1_024
 
 
 _LINE_ENDS = re.compile(rb"\r+\n")
@@ -51,9 +54,10 @@ class RecordParser:
         encoding: str,
         names: Sequence[str],
         select: Sequence[str],
+        ids: IdColumns | None = None,
     ) -> None:
         """`names` lists all fields, and `select` the ones to return as columns."""
-        self._format = file_format
+        self._format, self._ids = file_format, None if file_format.is_spaced else ids
         self._encoding = encoding
         self._is_utf8 = codecs.lookup(encoding).name == "utf-8"
         self._all_names = list(names)
@@ -85,13 +89,16 @@ class RecordParser:
         """Parse records into a chunk. Invalid records are rejected instead of raising an error."""
         bad: list[_Bad] = []
         data, kept = self._screen(text.data, len(text.offsets), bad)
-        tables = self._parse(data, kept, bad)
-        if len(tables) == 1 and tables[0].num_rows:
-            columns = one_batch(tables[0])
-        else:
-            columns = one_batch(pa.concat_tables([self._empty, *tables]))
-        if self._format.is_spaced:
-            columns = _trimmed(columns)
+        columns = None
+        # A file's first chunk keeps its strings, which the checks before training inspect.
+        if self._ids is not None and text.begin and len(kept) >= _LEAST_FOR_IDS:
+            syntax = _single(self._format.delimiter), self._format.quote, self._all_names
+            columns = self._ids.parse(data, len(kept), *syntax, self._found)
+        batch = (
+            self._strings(data, kept, bad)
+            if columns is None
+            else self._selected(columns, len(kept))
+        )
         offsets, rejected = text.offsets, text.rejected
         if bad:
             good = np.ones(len(offsets), np.bool_)
@@ -100,7 +107,7 @@ class RecordParser:
             rejected = sorted([*rejected, *found], key=attrgetter("offset"))
             offsets = offsets[good]
         span = Span(partition, text.begin, text.end)
-        chunk = EventChunk(span, offsets, self._with_missing(columns), rejected)
+        chunk = EventChunk(span, offsets, batch, rejected)
         return self._without_headers(chunk, text)
 
     def _without_headers(self, chunk: EventChunk, text: RecordText) -> EventChunk:
@@ -139,13 +146,24 @@ class RecordParser:
         line = record.decode(self._encoding).rstrip("\r\n").lstrip("\ufeff")
         return split_fields(line, self._format) == self._all_names
 
-    def _with_missing(self, columns: pa.RecordBatch) -> pa.RecordBatch:
+    def _strings(self, data: bytes, indices: I64, bad: list[_Bad]) -> pa.RecordBatch:
+        """Parse records with Arrow, and add the invalid ones to `bad`."""
+        tables = self._parse(data, indices, bad)
+        if len(tables) == 1 and tables[0].num_rows:
+            columns = one_batch(tables[0])
+        else:
+            columns = one_batch(pa.concat_tables([self._empty, *tables]))
+        if self._format.is_spaced:
+            columns = _trimmed(columns)
         if len(self._found) == len(self._select):
             return columns
-        lacking = pa.nulls(columns.num_rows)
-        return pa.RecordBatch.from_pydict(
-            {name: columns[name] if name in self._found else lacking for name in self._select}
+        return self._selected(
+            dict(zip(self._found, columns.columns, strict=True)), columns.num_rows
         )
+
+    def _selected(self, columns: dict[str, Any], size: int) -> pa.RecordBatch:
+        """Return the selected columns in order, with nulls for those that the file lacks, and then any others."""
+        return pa.RecordBatch.from_pydict(dict.fromkeys(self._select, pa.nulls(size)) | columns)
 
     def _screen(self, data: bytes, n: int, bad: list[_Bad]) -> tuple[bytes, I64]:
         """Return the parsable records as UTF-8, and their indices. The others are added to `bad`."""

@@ -43,6 +43,7 @@ NOT, SHOWN, ACTED, OUTSIDE = "not", "shown", "acted", "outside"
 ACTION_DELAY = "tally_delay_us"
 # The prefix of the columns that Trilith adds to records for its own use.
 INTERNAL = "@trilith:"
+_LINE = INTERNAL + "line:"
 # The maximum length of a chunk that skips offsets without records.
 _LOST_AT_ONCE = 65_536
 _NO_COLUMNS = pa.RecordBatch.from_pydict({"nothing": pa.nulls(0)})
@@ -292,10 +293,20 @@ def reject_rows(
     )
 
 
+def line_column(delimiter: str, quote: str | None, ids: Mapping[str, int]) -> str:
+    """Return the name of a column of lines, from which row_text() restores the fields at the positions `ids`."""
+    return _LINE + json.dumps([delimiter, quote or "", ids])
+
+
 def row_text(columns: pa.RecordBatch, row: int) -> str:
     """Return a row as JSON, cut to 1,000 characters. Never raises."""
     named = zip(columns.schema.names, columns.columns, strict=True)
     record = {name: python_value(own[row]) for name, own in named if not name.startswith(INTERNAL)}
+    for name in columns.schema.names:
+        if name.startswith(_LINE) and (line := columns[name][row].as_py()):
+            delimiter, quote, ids = json.loads(name.removeprefix(_LINE))
+            fields = line[:-1].split(delimiter)
+            record |= {column: fields[at].strip(quote) for column, at in ids.items()}
     return json.dumps(record, default=str)[:_MAX_RECORD_CHARS]
 
 

@@ -26,6 +26,7 @@ from trilith.job.schema.sources import (
 if TYPE_CHECKING:
     from collections.abc import Collection, Sequence
 
+    from trilith.ingest.sources.id_fields import IdColumns
     from trilith.ingest.sources.reader import Reader
     from trilith.job.schema.job_file import LoadedJob
 
@@ -40,12 +41,15 @@ if TYPE_CHECKING:
     )
 
 
-def reader_of_job(job: LoadedJob, columns: list[str]) -> Reader:
+def reader_of_job(job: LoadedJob, columns: list[str], ids: IdColumns | None = None) -> Reader:
     """Return a reader for the given columns of a job's source files."""
     section: Any = job.settings.source
     # With a store, a later run may resume the file, so an unterminated last line is not final.
     are_final = job.settings.store is None and not section.follow
-    return reader_of(section, columns, numbers=number_columns(job), are_final=are_final)
+    # Sorting would hold each line beside its IDs, and a dotted name may need the strings of another column.
+    if getattr(section, "order_by", None) or any("." in name for name in columns):
+        ids = None
+    return reader_of(section, columns, numbers=number_columns(job), are_final=are_final, ids=ids)
 
 
 def reader_of(
@@ -55,26 +59,22 @@ def reader_of(
     numbers: Collection[str] = (),
     known: Sequence[str] = (),
     are_final: bool = False,
+    ids: IdColumns | None = None,
 ) -> Reader:
     """Return a reader for the files of a source section.
 
     numbers: The columns to parse as numbers.
     known: Extra column names that help to recognize the header.
     are_final: Whether to read a last line that has no newline.
+    ids: The columns that need not be strings.
     """
     last_lines = LastLines(are_final=are_final)
     match section:
         case CsvSource() | TsvSource():
-            return with_members(
-                partial(
-                    _delimited_reader,
-                    _delimited_format(section),
-                    known,
-                    NumberNormalizer(numbers, NumberSeparators(section.decimal, section.thousands)),
-                    last_lines,
-                ),
-                columns,
-            )
+            marks = NumberSeparators(section.decimal, section.thousands)
+            make = partial(DelimitedReader, _delimited_format(section), known=known, ids=ids)
+            make = partial(make, numbers=NumberNormalizer(numbers, marks), last_lines=last_lines)
+            return with_members(lambda select: make(select=select), columns)
         case JsonlSource():
             return JsonLinesReader(
                 select=columns,
@@ -98,18 +98,6 @@ def reader_of(
             return click_logs.criteo_reader()
         case AvazuSource():
             return click_logs.AvazuReader()
-
-
-def _delimited_reader(
-    file_format: DelimitedFormat,
-    known: Sequence[str],
-    numbers: NumberNormalizer,
-    last_lines: LastLines,
-    select: Sequence[str],
-) -> Reader:
-    return DelimitedReader(
-        file_format, select=select, known=known, numbers=numbers, last_lines=last_lines
-    )
 
 
 def _delimited_format(section: CsvSource | TsvSource) -> DelimitedFormat:

@@ -46,6 +46,7 @@ if TYPE_CHECKING:
     from trilith.ingest.events_service.served_log import ServedLogSource
     from trilith.ingest.sources.columnar import ColumnarReader
     from trilith.ingest.sources.files import DataFile
+    from trilith.ingest.sources.id_fields import IdColumns
     from trilith.ingest.sources.log_source import LogSource
     from trilith.ingest.sources.reader import Reader
     from trilith.ingest.sources.tables.lake_table import LakeTable
@@ -73,12 +74,14 @@ def open_source(
     also: Sequence[str] = (),
     follow: bool = False,
     events_at: str | None = None,
+    ids: IdColumns | None = None,
 ) -> Source:
     """Open a job's data source. Raises JobFileError, or SourceError if there is nothing to read.
 
     columns: The required columns. also: Optional columns, which are read if present.
     follow: Wait for new records, unless the job file says otherwise.
     events_at: Read the job's streams through the events service at this host:port, not from disk.
+    ids: The columns of which only the feature IDs are used.
     """
     section = job.settings.source
     order_by = getattr(section, "order_by", None)
@@ -107,7 +110,7 @@ def open_source(
                 return topic
         _check_own_files(job, path, errors)
         wanted = list(dict.fromkeys(wanted))
-        plain = reader_of_job(job, wanted)
+        plain = reader_of_job(job, wanted, ids)
         if isinstance(section, ParquetSource):
             table = _table(section, path, wanted)
             if table is not None:
@@ -115,7 +118,7 @@ def open_source(
         find = DataFileFinder(path)
         if also:
             there = {*_there(plain, find(), also), *_of_impressions(job)}
-            plain = reader_of_job(job, [*wanted, *(name for name in also if name in there)])
+            plain = reader_of_job(job, [*wanted, *(name for name in also if name in there)], ids)
         if section.follow:
             require(job.document, "followed source")
         keys = _needed(job, wanted, errors)

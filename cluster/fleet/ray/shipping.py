@@ -118,6 +118,7 @@ class JobText:
             follow=self.serve,
             events_at=events_at,
             base=self.base,
+            only_trains=True,
         )
         return with_options(plan, max_examples=self.max_examples, keep_going=self.keep_going)
 

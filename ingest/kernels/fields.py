@@ -1,0 +1,74 @@
+"""Kernels that find the fields of delimited text, and convert them to identities (ADR 0138)."""
+
+from typing import Any
+
+import numpy as np
+from llvmlite import ir
+from numba.core import types
+
+from trilith.base.arrays import I32, I64, U8, U64, Int
+from trilith.base.jit.decorators import called_with, kernel
+from trilith.model.kernels.fids import fid_of_text
+from trilith.ps.kernels.intrinsics import address_of, intrinsic, load, lowest_bit, store
+
+# The bytes that are compared at once.
+LANES = 64
+# So many records are converted column by column, which keeps them in cache and makes branches predictable.
+_BLOCK = 256
+
+
+@intrinsic
+def _match(typingctx: Any, text: Any, index: Any, byte: Any) -> Any:  # noqa: ARG001
+    """Return a bit mask of the bytes in text[index:index + LANES] that equal `byte`."""
+
+    def codegen(context: Any, builder: Any, signature: Any, args: Any) -> Any:
+        lanes, first = ir.VectorType(ir.IntType(8), LANES), ir.IntType(32)(0)
+        pointer = address_of(context, builder, signature.args[0], args[0], args[1])
+        found = builder.load(builder.bitcast(pointer, lanes.as_pointer()), align=1)
+        wanted = builder.insert_element(lanes(None), args[2], first)
+        wanted = builder.shuffle_vector(wanted, wanted, ir.VectorType(first.type, LANES)(None))
+        return builder.bitcast(builder.icmp_unsigned("==", found, wanted), ir.IntType(LANES))
+
+    return types.int64(text, types.int64, types.uint8), codegen
+
+
+@called_with(read_only="text")
+@kernel
+def find_ends(text: U8, delimiter: Int, out: I32) -> Int:
+    """Write the positions of delimiters and newlines to `out`. Return their number, or -1 without LANES to spare."""
+    count, sign, newline = np.int64(0), np.uint8(delimiter), np.uint8(10)
+    for begin in range(0, len(text), LANES):
+        if count + LANES > len(out):
+            return -1
+        mask = np.int64(0)
+        if begin + LANES <= len(text):
+            mask = _match(text, begin, sign) | _match(text, begin, newline)
+        else:
+            for at in range(begin, len(text)):
+                mask |= np.int64((text[at] == sign) | (text[at] == newline)) << (at - begin)
+        while mask:
+            store(out, count, np.int32(begin + lowest_bit(mask)))
+            count, mask = count + 1, mask & (mask - 1)
+    return count
+
+
+@called_with(matrices="before ends out", read_only="text")
+@kernel
+def identify_fields(
+    text: U8, before: I32, ends: I32, ids: I64, missing: np.uint64, aliases: U64, out: U64
+) -> bool:
+    """Write the identities of the fields at the positions `ids` to `out` (uint64[len(ids), n]).
+
+    before, ends: int32[n, fields], the bytes around each value. Returns False if fids_of_texts() would flag one.
+    """
+    n, fields = ends.shape
+    for first in range(0, n, _BLOCK):
+        for column, field in enumerate(ids):
+            for i in range(first, min(first + _BLOCK, n)):
+                at = i * fields + field
+                begin, end = int(np.int64(load(before, at))) + 1, int(np.int64(load(ends, at)))
+                identity, is_odd = fid_of_text(text, begin, end, np.uint64(0), missing, aliases)
+                if is_odd:
+                    return False
+                store(out, column * n + i, identity)
+    return True

@@ -1,0 +1,98 @@
+"""Training reads a CSV column without its strings only if nothing but its feature IDs is used."""
+
+import json
+
+import pyarrow as pa
+import pytest
+
+from trilith.base.clock import ManualClock
+from trilith.job import parse_job
+from trilith.job.opening.stream import open_stream
+from trilith.job.planner import resolve
+
+IDS = ("user", "item", "site")
+USER, ITEM, SITE = ({"name": name, "kind": "categorical"} for name in IDS)
+
+
+@pytest.fixture(scope="module")
+def log(tmp_path_factory):
+    path = tmp_path_factory.mktemp("ids") / "log.csv"
+    lines = (
+        f"u{at % 97},i{at % 13},{at % 5:02},{'x' if at % 1_000 == 999 else at % 2},{1_700_000_000 + at}\n"
+        for at in range(10_000)
+    )
+    path.write_text("user,item,site,click,ts\n" + "".join(lines))
+    return str(path)
+
+
+def plan_of(log, *, only_trains=True, source=(), **sections):
+    job = {
+        "job": "ids",
+        "source": {"format": "csv", "path": log, **dict(source)},
+        "event_time": {"column": "ts", "unit": "s"},
+        "label": {"column": "click"},
+        "features": [USER, ITEM, SITE],
+        "model": {"kind": "logistic"},
+    }
+    return resolve(parse_job(json.dumps(job | sections)), only_trains=only_trains)
+
+
+@pytest.mark.parametrize(
+    ("changes", "expected"),
+    [
+        ({}, "user item site"),
+        ({"pairs": "auto"}, "user item site"),
+        ({"only_trains": False}, ""),
+        ({"features": [USER, {**ITEM, "keep_names": True}, SITE]}, "user site"),
+        ({"features": [USER, ITEM, {**SITE, "attribute_of": "item"}]}, "user item"),
+        (
+            {"features": [USER, ITEM, SITE, {"name": "n", "kind": "numeric", "column": "site"}]},
+            "user item",
+        ),
+        ({"train": {"metrics": {"group_by": ["site"]}}}, "user item"),
+        ({"train": {"metrics": {"impression": "user"}}}, "item site"),
+        ({"weight": {"column": "site"}}, "user item"),
+        ({"guard": {"columns": {"site": {"min": 0}}}}, "user item"),
+        ({"source": {"unique": "user"}}, "item site"),
+        ({"source": {"order_by": "ts"}}, ""),
+        ({"label": {"column": "click", "delay": "1m"}}, ""),
+    ],
+    ids=str,
+)
+def test_columns_with_another_use_keep_their_strings(log, changes, expected):
+    source = plan_of(log, **changes).source
+    first, *_, last = source.read(source.partitions()[0], 0)
+    assert [name for name in IDS if last.columns[name].type == pa.int64()] == expected.split()
+    assert all(first.columns[name].type == pa.string() for name in IDS)
+
+
+def test_batches_and_quarantined_records_are_those_of_strings(log):
+    def read(plan):
+        [(_, batches)] = open_stream(plan, ManualClock(), plan.source.partitions(), [{}], {})
+        return [
+            (
+                [column.fids.tolist() for column in prepared.batch.columns.values()],
+                prepared.records.rejected,
+            )
+            for prepared in batches
+        ]
+
+    train = {"batch_size": 1_500}
+    found = read(plan_of(log, train=train))
+    assert found == read(plan_of(log, train=train, only_trains=False))
+    record = json.loads(found[-1][1][-1].record)
+    assert record == {"user": "u8", "item": "i2", "site": "04", "click": "x", "ts": "1700009999"}
+
+
+def test_pair_counts_see_the_same_examples_if_batches_are_prepared_together(log, monkeypatch):
+    def read():
+        plan = plan_of(log, pairs="auto")
+        [(_, batches)] = open_stream(plan, ManualClock(), plan.source.partitions(), [{}], {})
+        seen = [prepared.seen for prepared in batches]
+        arrays = [(s.groups, s.places, s.batch.labels, s.batch.columns["user"].fids) for s in seen]
+        return [[array.tolist() for array in own] for own in arrays], seen[0].batch.dense.base
+
+    together, shared = read()
+    monkeypatch.setattr("trilith.job.opening.stream._splits_freely", lambda *_: False)
+    assert together == read()[0]
+    assert len(shared) > len(together[0][0])
