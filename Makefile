@@ -23,7 +23,7 @@ TORCH = $(shell grep -o 'torch==[^"]*' pyproject.toml)
 # Tests start hundreds of processes. Without cached bytecode, each spends 1.5 s compiling modules.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help demo test test-system kernels faults mutation check constraints format stubs reference docs bench experiments wheel recipes smoke clean
+.PHONY: help demo test test-system kernels faults mutation check constraints format stubs reference docs bench peers experiments wheel recipes smoke clean
 
 help:
 	@echo "make demo         Train and serve a model on synthetic traffic for about a minute"
@@ -33,6 +33,7 @@ help:
 	@echo "make mutation     Plant MUTANTS=$(MUTANTS) one-line bugs, drawn with SEED=$(SEED), and list those that no test catches"
 	@echo "make check        Check lint, formatting, types, import order and generated files"
 	@echo "make bench        Run all benchmarks, up to five minutes each (to select some: python -m benchmarks --help)"
+	@echo "make peers        Install TorchRec, TFRA and Vowpal Wabbit for python -m benchmarks.peers (3 GB)"
 	@echo "make experiments  Test claims from research papers, and write the tables in docs/reference/evidence.md"
 	@echo "make docs         Build the documentation site in runs/site"
 	@echo "make constraints  Pin the newest versions of all development packages in constraints.txt"
@@ -138,6 +139,9 @@ experiments: $(EXPERIMENTS)/.installed
 bench: $(INSTALLED_BENCH)
 	$(BIN)/trilith warm-up
 	$(BIN)/python -m benchmarks
+
+peers: $(INSTALLED)
+	PYTHON=$(PYTHON) scripts/install_peers.sh $(VENV)/peers
 
 # A stale build/ folder would add deleted modules to the wheel.
 wheel: $(INSTALLED)

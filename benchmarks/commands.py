@@ -1,7 +1,8 @@
-"""Run `trilith train` and Vowpal Wabbit as subprocesses for benchmarks.train and benchmarks.whole."""
+"""Run `trilith train` and Vowpal Wabbit as subprocesses for benchmarks.train and benchmarks.peers."""
 
 from __future__ import annotations
 
+import importlib
 import json
 import re
 import string
@@ -10,14 +11,13 @@ import sys
 import time
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-import pyarrow as pa
-import pyarrow.compute as pc
-
 from benchmarks.harness import median
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
     from pathlib import Path
+
+    import pyarrow as pa
 
 _VW = (sys.executable, "-m", "vowpalwabbit")
 _LOSS = re.compile(r"average loss = ([\d.]+)")
@@ -34,13 +34,14 @@ class Pass(NamedTuple):
 
 def write_for_vw(path: Path, log: pa.Table, names: Sequence[str], *, spaces: bool) -> Path:
     """Append a log to a file in VW's format. With `spaces`, each field has a namespace, as --rank needs."""
-    compute: Any = pc
+    # benchmarks.peers imports this module, and must stay small.
+    compute: Any = importlib.import_module("pyarrow.compute")
     with path.open("a") as file:
         for batch in log.to_batches():
             parts: list[Any] = [compute.if_else(compute.greater(batch["click"], 0), "1", "-1")]
             for letter, name in zip(string.ascii_letters, names, strict=False):
                 space = f" |{letter}" if spaces else " |f" if name == names[0] else ""
-                parts += f"{space} {name}=", batch[name].cast(pa.string())
+                parts += f"{space} {name}=", batch[name].cast("string")
             file.writelines(compute.binary_join_element_wise(*parts, "\n", "").to_pylist())
     return path
 

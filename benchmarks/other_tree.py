@@ -56,6 +56,7 @@ class Finished:
     wall_s: float
     peak_bytes: int
     stdout: str
+    cpu_s: float
 
 
 class Child:
@@ -64,13 +65,15 @@ class Child:
     log: its output goes there, standard output to NAME.out and standard error to NAME.err.
     """
 
-    def __init__(self, tree: Tree, arguments: Sequence[str], log: Path) -> None:
+    def __init__(
+        self, tree: Tree, arguments: Sequence[str], log: Path, python: str = sys.executable
+    ) -> None:
         self._title = f"{tree.name}: {' '.join(arguments)[:200]}"
         self._out, self._err = log.with_suffix(".out"), log.with_suffix(".err")
         self._begun_s = time.perf_counter()
         with self._out.open("wb") as out, self._err.open("wb") as err:
             self._process = subprocess.Popen(
-                [sys.executable, *arguments],
+                [python, *arguments],
                 cwd=tree.root,
                 env=tree.environment,
                 stdin=subprocess.DEVNULL,
@@ -113,7 +116,8 @@ class Child:
         code = self._process.returncode = os.waitstatus_to_exitcode(status)
         if code not in allowed:
             raise ChildError(f"{self._ending(code, timeout_s)}: {self._title}\n{self.said()}")
-        return Finished(wall_s, 1024 * usage.ru_maxrss, self._out.read_text(errors="replace"))
+        stdout, cpu_s = self._out.read_text(errors="replace"), usage.ru_utime + usage.ru_stime
+        return Finished(wall_s, 1024 * usage.ru_maxrss, stdout, cpu_s)
 
     def said(self) -> str:
         """The last lines of its standard output and standard error."""

@@ -1,8 +1,9 @@
-"""The runner of `make bench`: a benchmark that fails or hangs is told of, and leaves no process behind."""
+"""The runner of `make bench` reports failures and leaves no process behind, and benchmarks.peers computes its ratios."""
 
 from __future__ import annotations
 
 import importlib.util
+import json
 import sys
 from typing import TYPE_CHECKING
 
@@ -10,7 +11,10 @@ import psutil
 import pytest
 
 from benchmarks.__main__ import NAMES, run
+from benchmarks.peers import __main__ as peers
+from benchmarks.peers.rows import job_of, parse_row, steady_us
 from tests.conditions import until
+from trilith.job import parse_job
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -39,3 +43,35 @@ def test_one_that_hangs_is_ended_with_its_servers(tmp_path: Path) -> None:
             return True
 
     until(has_ended, "the end of its child")
+
+
+def test_the_steady_time_excludes_the_warm_up() -> None:
+    marks = [(0, 0.0), (1_024, 30.0), (65_536, 40.0), (565_536, 44.0), (1_065_536, 50.0)]
+    assert steady_us(marks) == pytest.approx(10.0)
+
+
+def test_a_comparison_is_the_median_of_the_ratios_within_rounds() -> None:
+    runs = {
+        "fm": [{"steady_us": 1.0, "whole_us": us, "log_loss": 0.4} for us in (1.0, 2.0, 10.0)],
+        "vw": [{"whole_us": us, "log_loss": 0.5} for us in (3.0, 8.0, 5.0)],
+    }
+    assert peers.report(runs, ["fm/vw"])["ratios"] == {
+        "fm/vw": {"whole_speed": 3.0, "log_loss": 0.8}
+    }
+
+
+@pytest.mark.parametrize(
+    "kind", ["logistic", "fm", "pairs", "deepfm", "statistics", "matched", "rowwise"]
+)
+def test_each_row_of_trilith_is_a_valid_job(kind: str, tmp_path: Path) -> None:
+    job = job_of(parse_row(f"{kind}-csv-2shards@before"), tmp_path / "log.csv")
+    assert parse_job(json.dumps(job), folder=tmp_path).settings.train.shards == 2
+
+
+def test_a_missing_peer_is_reported_with_the_command_that_installs_it(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.setattr(sys, "argv", ["peers", "matched/tfra", "--folder", str(tmp_path)])
+    with pytest.raises(SystemExit):
+        peers.main()
+    assert f"scripts/install_peers.sh {tmp_path} tfra" in capsys.readouterr().err

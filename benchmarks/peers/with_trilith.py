@@ -1,0 +1,44 @@
+"""Run `trilith train` in this process, and record its CPU time after each batch: python with_trilith.py JOB
+
+This file imports nothing from `benchmarks`, so it runs on whichever checkout PYTHONPATH names.
+"""
+
+from __future__ import annotations
+
+import json
+import sys
+import time
+from pathlib import Path
+from typing import Any
+
+from trilith import cli
+from trilith.base.collector import skip_needless_collections
+
+
+def main() -> None:
+    """Train, and print the result."""
+    # The command does this before its imports too.
+    skip_needless_collections()
+    from trilith.worker.ledger import Ledger
+
+    job, marks = Path(sys.argv[1]), [(0, 0.0)]
+    result = job.with_suffix(".result.json")
+    account: Any = Ledger.account
+
+    def marking(*arguments: Any) -> Any:
+        examples = account(*arguments)
+        marks.append((marks[-1][0] + examples, time.process_time()))
+        return examples
+
+    setattr(Ledger, "account", marking)  # noqa: B010  # mypy rejects assigning to a method
+    sys.argv = ["trilith", "train", str(job), "--quiet", "--no-report", "--json", str(result)]
+    try:
+        cli.main()
+    except SystemExit as end:
+        if end.code:
+            raise
+    print(json.dumps({"log_loss": json.loads(result.read_text())["log_loss"], "marks": marks}))
+
+
+if __name__ == "__main__":
+    main()
