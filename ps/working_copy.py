@@ -24,6 +24,7 @@ from trilith.ps.table import Table
 from trilith.ps.table.arrays import as_fids, for_kernel
 from trilith.ps.table.checks import check_examples
 from trilith.ps.table.examples import Placed, learn_filtered
+from trilith.ps.table.table import KEY_WORDS
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
@@ -47,6 +48,13 @@ class WorkingCopy:
         self._dense = DenseStore((one for at in shards for one in at.dense if not one.held), 0)
         width, state_width = self.spec.width, self.spec.state_width
         self._layout = RowLayout(width + state_width, width, 0, width, state_width, 0, 0)
+        at = self._empty.layout
+        self._pulled_layout = at._replace(
+            stride=at.state_at + state_width - KEY_WORDS,
+            weights_at=at.weights_at - KEY_WORDS,
+            state_at=at.state_at - KEY_WORDS,
+            last_seen_at=at.last_seen_at - KEY_WORDS,
+        )
         self._rows: F32 = np.empty((0, self._layout.stride), np.float32)
         self._places: I64 = np.empty(0, np.int64)
 
@@ -56,13 +64,13 @@ class WorkingCopy:
         The shards decide on admission and eviction when they get the trained rows.
         """
         empty, rows = self._empty, np.empty((len(fids), self._layout.stride), np.float32)
-        if pulled.shape != (len(fids), empty.layout.stride):
+        if pulled.shape != (len(fids), self._pulled_layout.stride):
             raise ShapeError(
                 f"table {self.spec.name!r}: the shard and the worker run different jobs"
             )
         words = for_kernel(pulled).reshape(-1)
-        given = empty.arrays._replace(words=words, meta=words.view(np.uint32)), empty.layout
-        copy_rows(*given, empty.policies, as_fids(fids), rows.reshape(-1))
+        arrays = empty.arrays._replace(words=words, meta=words.view(np.uint32))
+        copy_rows(arrays, self._pulled_layout, empty.policies, as_fids(fids), rows.reshape(-1))
         return rows
 
     def train(

@@ -12,6 +12,7 @@ from trilith.base.jit.direct import resolved_once
 from trilith.ps.admission import AdmissionFilter
 from trilith.ps.block.block import TableCounter
 from trilith.ps.kernels import index, pull, push
+from trilith.ps.kernels.initialize import ZEROS
 from trilith.ps.kernels.optimize import HYPER_WIDTH, KALMAN
 from trilith.ps.messages import TableStats
 from trilith.ps.optimizers import FtrlProximal
@@ -31,14 +32,13 @@ if TYPE_CHECKING:
     from trilith.base.arrays import F32, I64, U32, U64, Bool
     from trilith.ps.block.block import TableDelta
     from trilith.ps.dense import DenseSpec
-    from trilith.ps.kernels.layout import RowLayout
-    from trilith.ps.kernels.policy import SlotPolicies
     from trilith.ps.messages import ExamplePush, RowGradients, StateUpdate
     from trilith.ps.optimizers import Optimizer
     from trilith.ps.table.examples import KalmanState
     from trilith.ps.table.rows import Row
     from trilith.ps.table.spec import TableSpec
 
+KEY_WORDS = 2
 _COUNTERS = {
     "rows_admitted": index.ADMITTED,
     "rows_expired": index.EXPIRED,
@@ -92,7 +92,11 @@ class Table:
         self._sealing = Sealing(self._rows)
         # Only one thread writes, so pushes can share their scratch space.
         self._scratch = scratch()
-        self._column_views: dict[range | None, tuple[RowLayout, SlotPolicies]] = {}
+        # pull_with_state() reads these words as if they were weights that start as zeros.
+        at = self._rows.layout
+        words = at.state_at + at.state_width - KEY_WORDS
+        self._whole_layout = at._replace(weights_at=KEY_WORDS, width=words)
+        self._zero_policies = policies._replace(init_kind=ZEROS)
 
     def __getstate__(self) -> dict[str, Any]:
         """Return the memory in use, for pickle and copy. Raises SealInProgressError during a model update."""
@@ -136,16 +140,9 @@ class Table:
         missing = _pull(rows.reading, rows.layout, rows.policies, fids, out.ravel(), mixed, found)
         return out, int(missing)
 
-    def pull_with_state(self, fids: U64, columns: range | None = None) -> F32:
-        """Return whole rows as ps.kernels.layout describes them, or adjacent columns. Missing rows are zeros."""
-        rows = self._rows
-        if columns not in self._column_views:
-            wanted = columns or range(rows.layout.stride)
-            self._column_views[columns] = (
-                rows.layout._replace(weights_at=wanted.start, width=len(wanted)),
-                rows.policies._replace(leading_zeros=len(wanted)),
-            )
-        layout, policies = self._column_views[columns]
+    def pull_with_state(self, fids: U64) -> F32:
+        """Return each row from after its key to the end of its state (ps.kernels.layout). Missing rows are zeros."""
+        rows, layout, policies = self._rows, self._whole_layout, self._zero_policies
         out = np.empty((fids.size, layout.width), np.float32)
         _pull(rows.reading, layout, policies, as_fids(fids), out.reshape(-1), *scratch())
         return out
@@ -201,12 +198,13 @@ class Table:
         admitted, rejected = counters.item(index.ADMITTED), counters.item(index.REJECTED)
         grads, counts = _flattened(gradients)
         policies = rows.training_policies()
+        retentions = gradients.projections if grads.size > fids.size * self.spec.width else None
+        if retentions is not None and not (rows.is_closed or retentions.any()):
+            policies = self._zero_policies  # no initial weights are retained
         given = rows.arrays, rows.layout, policies, fids, grads, counts, now_s, np.uint64(salt)
         room = rows.capacity_rows, rows.room_for_removals(rows.most_removals(fids.size))
-        if gradients.projections is not None and gradients.grads.shape[1] > self.spec.width:
-            _merge_rows(
-                *given, rows.epoch, for_kernel(gradients.projections), *room, *self._scratch
-            )
+        if retentions is not None:
+            _merge_rows(*given, rows.epoch, for_kernel(retentions), *room, *self._scratch)
         elif (missing := self._step(fids, grads, counts, now_s)).size:
             _push_missing(*given, rows.epoch, missing, missing.size, *room)
         return counters.item(index.ADMITTED) - admitted, counters.item(index.REJECTED) - rejected

@@ -273,7 +273,7 @@ def test_merged_rows_equal_the_offset_plus_the_retained_share(width):
     for size in (1, 33, 500, 300):
         fids = rng.permutation(600)[:size].astype(np.uint64)
         keep_embeddings(table, fids, 0)
-        before = table.pull_with_state(fids, range(2, 2 + width + spec.state_width))
+        before = table.pull_with_state(fids)
         offsets, retentions = 1 + rng.random(before.shape, np.float32), rng.random(size, np.float32)
         table.push(RowGradients(fids, offsets, np.ones(size, np.uint32), retentions), now_s=0)
         found = [np.append(row.weights, row.state) for row in map(table.inspect, fids)]
