@@ -30,6 +30,7 @@ from trilith.model.stacking import stacking_of
 from trilith.ps.buckets import specs_by_shard
 from trilith.ps.client import RoutingClient
 from trilith.ps.delay import warm_up_compensation
+from trilith.ps.messages import Push
 from trilith.ps.optimizers.stacking import warm_up_stacking
 from trilith.ps.server.warmup import synthetic_fids
 from trilith.ps.shard import Shard
@@ -104,7 +105,6 @@ def _warm_up_training(plan: Plan, specs: Sequence[ShardSpec], duty: ProcessRole)
         specs = specs_by_shard(specs[0], 2)  # a remote shard needs the kernels of several shards
     shards = [Shard(spec) for spec in specs]
     layout = plan.examples.features.layout
-    client, stages = RoutingClient(shards), Stages(ManualClock())
     features, model, train = plan.examples.features, plan.make_model(), plan.train
     settings = WorkerSettings(
         train.metrics,
@@ -116,14 +116,19 @@ def _warm_up_training(plan: Plan, specs: Sequence[ShardSpec], duty: ProcessRole)
         item=features.recommended or "",
         exposure=Exposure.of(features),
     )
-    learner = LearnerFactory(model, layout, settings, stages).make_learner(client)
-    keeps_items = features.recommended is not None and plan.examples.update_rule is not None
-    if keeps_items or (train.grain == "example" and len(shards) > 1):
+    if features.recommended is not None and plan.examples.update_rule is not None:
         keep_embeddings(shards[0].table(next(iter(layout.tables))), np.empty(0, np.uint64), 0)
-    heads = len(plan.examples.label.loss.heads)
-    warm_up_learner(
-        learner, layout, heads, len(features.counted_numbers), plan.examples.impressions
-    )
+    groups = [shards]
+    if train.grain == "example" and len(shards) > 1:
+        # If a shard already has the batches, the learner trains a copy, as it does for remote shards.
+        ahead = [Shard(spec) for spec in specs]
+        ahead[0].push(Push((Span("warm-up", 0, 2 * _ROWS),), 0))
+        groups = [shards, ahead] if is_alone else [ahead]
+    factory = LearnerFactory(model, layout, settings, Stages(ManualClock()))
+    heads, numbers = len(plan.examples.label.loss.heads), len(features.counted_numbers)
+    for group in groups:
+        learner = factory.make_learner(RoutingClient(group))
+        warm_up_learner(learner, layout, heads, numbers, plan.examples.impressions)
     if Pipeline.of(model).is_layered and duty != "shard":
         warm_up_layers()
     is_stacked = stacking_of(model) is not None or CLICKS in model.dense_shapes()
@@ -134,7 +139,7 @@ def _warm_up_training(plan: Plan, specs: Sequence[ShardSpec], duty: ProcessRole)
         frozen.begin(shards)
         frozen.freeze()
         frozen.predict(select(_synthetic(layout, 0), np.arange(1)))
-    for shard in shards if duty != "worker" else ():
+    for shard in groups[-1] if duty != "worker" else ():
         shard.export(sealed_us=0)
         shard.expire(now_s=0, budget_rows=1)
         shard.seal(sealed_us=0)

@@ -15,6 +15,7 @@ from trilith.job.planner import resolve
 from trilith.job.warmup import ProcessRole, warm_up
 from trilith.model.features import Histories
 from trilith.model.features.statistics import Statistics
+from trilith.ps import joint_shards, working_copy
 from trilith.serving.server.handlers import ModelHandlers
 
 if TYPE_CHECKING:
@@ -64,6 +65,20 @@ def test_enrichers_are_warmed_up_before_training(
     ]
     warm_up(resolve(parse_job(job_text(features=features, statistics="auto"))), duty="worker")
     assert {"Statistics", "Histories"} == set(completed)
+
+
+@pytest.mark.parametrize(
+    ("duty", "expected"), [("training", {"place_rows", "copy_rows"}), ("worker", {"copy_rows"})]
+)
+def test_several_shards_warm_up_each_way_of_training_that_the_process_may_need(
+    duty: ProcessRole, expected: set[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    called: set[str] = set()
+    for module, name in ((joint_shards, "place_rows"), (working_copy, "copy_rows")):
+        kernel = getattr(module, name)
+        monkeypatch.setattr(module, name, lambda *a, k=kernel, n=name: called.add(n) or k(*a))
+    warm_up(resolve(parse_job(job_text(train={"shards": 2}))), duty=duty)
+    assert called == expected
 
 
 def test_a_closed_loop_compiles_the_joiner_before_it_serves(tmp_path: Path) -> None:
