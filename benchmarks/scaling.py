@@ -23,9 +23,9 @@ log_loss: the progressive log loss. late_log_loss: the same in the last quarter 
 CPU time and memory cover all processes, including Ray's. Starting the cluster itself is not counted.
 
 A young model has one active worker, and DeepFM's batches grow to 4,096 only after 2 million examples. To measure a mature
-job quickly, --after trains each kind of job once, and every row resumes from a copy of that store. Its training time
-then includes its checkpoints. --rounds alternates the rows, and reports the median ratio of each row's speed to that of the first row
-with the same statistics.
+job quickly, --after trains each kind of job once, and every row resumes from a copy of that store. --rounds alternates the rows.
+The report ends with the median ratio of each row's speed to that of the first row with the same statistics. Resuming and
+stopping take about a second on any number of cores, so with --after, the steady ratio subtracts one short run of each row.
 """
 
 from __future__ import annotations
@@ -57,6 +57,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
 
     from benchmarks.harness import Figures
+    from trilith.base.arrays import F64
 
 _JOBS = (
     "core-1x1",
@@ -71,6 +72,8 @@ _JOBS = (
 ROWS = tuple(job + suffix for job in _JOBS for suffix in ("", "-statistics"))
 QUICK_ROWS = ("core-1x1", "local-2x2-statistics", "ray-2x1")
 EXAMPLES, QUICK_EXAMPLES, _WARM_UP_EXAMPLES = 2_000_000, 20_000, 5_000
+# Two full batches for each of two workers.
+_SHORT_EXAMPLES = 16_384
 _PARTITIONS, _WINDOWS, _TIMEOUT_S = 8, 16, 3_600.0
 # The columns of the report, with their decimal places.
 _COLUMNS = {
@@ -231,32 +234,36 @@ def started(row: Row, log: Path, model: str, examples: int, folder: Path) -> Row
     return row
 
 
-def report_ratios(rows: Sequence[Row], speeds: Sequence[float]) -> None:
-    """Report each row's speed relative to the first row with the same statistics. `speeds` has whole rounds."""
-    rounds = np.reshape(speeds, (-1, len(rows)))
+def report_ratios(title: str, rows: Sequence[Row], speeds: F64) -> None:
+    """Report each row's speed relative to the first row with the same statistics. speeds: float64[rounds, rows]."""
     for at, row in enumerate(rows):
         first = [other.statistics for other in rows].index(row.statistics)
         if first < at:
-            low, median, high = np.quantile(rounds[:, at] / rounds[:, first], (0, 0.5, 1))
-            notify(f"{row.name} to {rows[first].name}: {median:.2f} ({low:.2f} to {high:.2f})")
+            low, median, high = np.quantile(speeds[:, at] / speeds[:, first], (0, 0.5, 1))
+            pair = f"{row.name} to {rows[first].name}"
+            notify(f"{pair}, {title}: {median:.2f} ({low:.2f} to {high:.2f})")
 
 
-def measure_all(rows: Sequence[Row], log: Path, model: str, out: Path | None) -> list[float]:
-    """Measure and report the rows in order, and return their speeds. Ray runs only during its own rows."""
+def measure_all(rows: Sequence[Row], log: Path, model: str, out: Path | None, *flags: str) -> F64:
+    """Measure and report the rows in order, and return their examples and seconds (float64[2, rows]).
+
+    Ray runs only during its own rows.
+    """
     notify(f"{'':22}" + "".join(f"{name:>15}" for name in _COLUMNS))
-    results, speeds = [], []
+    results, work = [], []
     for is_on_ray, group in groupby(rows, lambda row: row.runner == "ray"):
         with ray_cluster(rows) if is_on_ray else nullcontext() as address:
             for row in group:
-                found = measure(row, log, model, *(("--cluster", address) if address else ()))
+                cluster = ("--cluster", address) if address else ()
+                found = measure(row, log, model, *flags, *cluster)
                 cells = (f"{found[name]:15,.{places}f}" for name, places in _COLUMNS.items())
                 notify(f"{row.name:22}" + "".join(cells))
                 results.append({"row": row.name, **found})
-                speeds.append(found["examples_per_s"])
+                work.append((found["examples"], found["examples"] / found["examples_per_s"]))
                 if out is not None:
                     out.parent.mkdir(parents=True, exist_ok=True)
                     out.write_text(json.dumps(results, indent=2) + "\n")
-    return speeds
+    return np.array(work).T
 
 
 def main() -> None:
@@ -298,7 +305,14 @@ def main() -> None:
             warm_up(rows, log, options.model)
         if options.after:
             rows = [started(row, log, options.model, options.after, Path(folder)) for row in rows]
-        report_ratios(rows, measure_all(rows * options.rounds, log, options.model, options.json))
+        work = measure_all(rows * options.rounds, log, options.model, options.json)
+        counts, seconds = work.reshape(2, options.rounds, -1)
+        report_ratios("whole", rows, counts / seconds)
+        if options.after:
+            notify("short runs, which measure the time to resume and stop")
+            limit = "--max-examples", str(options.after + _SHORT_EXAMPLES)
+            few, fixed_s = measure_all(rows, log, options.model, None, *limit)
+            report_ratios("steady", rows, (counts - few) / (seconds - fixed_s))
 
 
 if __name__ == "__main__":
