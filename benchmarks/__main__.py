@@ -41,6 +41,7 @@ NAMES = (
     "cluster",
     "idle",
     "feed",
+    "round_trip",
     "dense",
     "coordinator",
     "sizing",

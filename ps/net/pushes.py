@@ -98,22 +98,27 @@ class RequestStream:
     def wait_for(self, request: PendingRequest[T]) -> T:
         """Send a request if it is still queued, and wait for its response. A timeout ends the whole stream."""
         while request.outcome is None:
-            with self._changing:
-                if request.outcome is not None:
-                    break
-                is_in_time = not self._is_busy or self._changed.wait(self._deadline_s)
-                if reads := request.outcome is None and self._in_flight and not self._is_busy:
-                    # A large response cannot arrive before it is read, so a late reader needs time.
-                    earliest_s = self._clock.monotonic_s() + self._deadline_s / 2
-                    self._is_busy, self._due_s = True, max(self._due_s, earliest_s)
-            if reads:
-                self._use(self._receive)
-            elif not is_in_time:
-                self._fail(None)
+            self._advance(request)
             self.flush()
         if isinstance(request.outcome, PsError):
             raise request.outcome
         return request.outcome
+
+    def _advance(self, request: PendingRequest[T]) -> None:
+        """Wait for the thread that is using the connection, or else read the response in flight."""
+        with self._changing:
+            if request.outcome is not None:
+                return
+            is_waiting = self._is_busy
+            is_in_time = not is_waiting or self._changed.wait(self._deadline_s)
+            if reads := not is_waiting and self._in_flight > 0:
+                # A large response cannot arrive before it is read, so a late reader needs time.
+                earliest_s = self._clock.monotonic_s() + self._deadline_s / 2
+                self._is_busy, self._due_s = True, max(self._due_s, earliest_s)
+        if reads:
+            self._use(self._receive)
+        elif not is_in_time:
+            self._fail(None)
 
     def end(self, error: PsError) -> None:
         """End the stream and fail its pending requests, which may have taken effect anyway. Idempotent."""

@@ -77,7 +77,8 @@ class StreamPort:
                 if now_s < deadline_s and len(self._unknown) <= max_connections() // 4:
                     break
                 self._forget(oldest).close()
-        for held in (self._selector, *self._listeners, *self._unknown):
+        self._selector.close()
+        for held in (*self._listeners, *self._unknown):
             held.close()
 
     def _accept(self, listener: socket.socket) -> None:
