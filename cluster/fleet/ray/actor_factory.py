@@ -27,6 +27,7 @@ from trilith.job.replica_memory import shared_rows_budget
 from trilith.job.warmup import warm_up
 from trilith.ps.actor import ShardActorSpec
 from trilith.ps.net.remote import RemoteShard
+from trilith.ps.server.concurrent_shard import ShardServerLimits
 from trilith.ps.store.opening import open_location
 from trilith.serving.actor import ReplicaActor
 from trilith.serving.server.port_claims import shared_within
@@ -73,10 +74,13 @@ class JobActorFactory:
 
     def shard(self, instance: str) -> tuple[type, tuple[Any, ...]]:
         plan = self.job.plan(source=False)
+        # A job that does not serve cannot get replicas later. The log always holds its newest block.
+        has_readers = plan.cluster.replicas or plan.cluster.standbys
         spec = ShardActorSpec(
             instance,
             self.store,
             self.access,
+            limits=ShardServerLimits() if has_readers else ShardServerLimits(log_blocks=1),
             tracing=plan.tracing,
             seal_every_s=plan.serve.sync_interval_s,
             memory_bytes=plan.cluster.resources.shard.memory_bytes,

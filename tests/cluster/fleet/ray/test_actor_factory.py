@@ -1,0 +1,21 @@
+"""The settings with which a job's actors start."""
+
+from types import SimpleNamespace
+
+import pytest
+
+from trilith.cluster.fleet.ray.actor_factory import JobActorFactory
+
+
+@pytest.mark.parametrize(("replicas", "standbys", "blocks"), [(0, 0, 1), (1, 0, 600), (0, 1, 600)])
+def test_a_shard_keeps_a_log_of_blocks_only_for_readers(replicas, standbys, blocks):
+    resources = SimpleNamespace(shard=SimpleNamespace(memory_bytes=None))
+    plan = SimpleNamespace(
+        cluster=SimpleNamespace(replicas=replicas, standbys=standbys, resources=resources),
+        serve=SimpleNamespace(sync_interval_s=0.25),
+        tracing=None,
+        shards=[None],
+    )
+    factory = JobActorFactory(SimpleNamespace(plan=lambda **_: plan), "store", None)
+    _, (spec, _) = factory.shard("shard-0.0")
+    assert spec.limits.log_blocks == blocks
