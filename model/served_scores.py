@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from trilith.model.arrow import plain
+from trilith.model.arrow import dictionary, plain
 from trilith.model.numbers import numbers_of
 from trilith.model.values import texts
 from trilith.ps.stream import stage_of
@@ -52,11 +52,12 @@ class ServedScores:
         with np.errstate(over="ignore"):
             scores = numbers_of(plain(columns.column(self.score_column))).values.astype(np.float32)
         is_valid = np.isfinite(scores) if self.of_numbers else (scores >= 0) & (scores <= 1)
-        names = np.full(len(scores), "", object)
+        names, codes = np.array([""], object), np.zeros(len(scores), np.int64)
         if self.model_column in columns.schema.names:
             found = texts(plain(columns.column(self.model_column)))[0]
-            names = found.fill_null("").to_numpy(zero_copy_only=False)
-        is_own, is_unnamed = names == self.model, names == ""
+            distinct, codes = dictionary(found.fill_null(""))
+            names = distinct.to_numpy(zero_copy_only=False)
+        is_own, is_unnamed = (names == self.model)[codes], (names == "")[codes]
         # A client may log no model name. If its scores are on another scale, they are not this model's.
         if (is_valid | np.isnan(scores))[is_unnamed].all():
             is_own |= is_unnamed
