@@ -23,6 +23,24 @@ PROVEN, BRIEF_S = 16, 0.01
 MOST_WAITING = 16
 
 
+class BriefStreak:
+    """The number of consecutive calls that each took under BRIEF_S. The calls compute one at a time."""
+
+    def __init__(self, clock: Clock) -> None:
+        self._clock = clock
+        self._calls = 0
+        self._ended_s = float("-inf")
+
+    @property
+    def is_proven(self) -> bool:
+        return self._calls >= PROVEN
+
+    def record(self, began_s: float) -> None:
+        """Count a call that has just ended, without the time that it waited for the previous one."""
+        began_s, self._ended_s = max(began_s, self._ended_s), self._clock.monotonic_s()
+        self._calls = self._calls + 1 if self._ended_s - began_s < BRIEF_S else 0
+
+
 class BriefCalls:
     """A dispatcher that runs each call either in the accepting thread or in a worker thread."""
 
@@ -34,7 +52,7 @@ class BriefCalls:
         self._clock = clock
         self._never_waits = never_waits
         self._waiting: deque[ScheduledCall] = deque()
-        self._brief_in_a_row = 0
+        self._streak = BriefStreak(clock)
 
     def __len__(self) -> int:
         """Return the number of calls queued for the accepting thread. Other threads may call this."""
@@ -43,8 +61,8 @@ class BriefCalls:
     def begin(self, job: ScheduledCall, method: str, size_bytes: int) -> None:
         """Schedule a call whose request has arrived."""
         if job.work is not None and size_bytes <= MOST_BYTES and self._never_waits(method):
-            job.work = partial(self._timed, job.work)
-            if self._brief_in_a_row >= PROVEN and len(self._waiting) < MOST_WAITING:
+            job.work, job.is_brief = partial(self._timed, job.work), True
+            if self._streak.is_proven and len(self._waiting) < MOST_WAITING:
                 self._waiting.append(job)
                 return
         self._hand_over()
@@ -52,7 +70,8 @@ class BriefCalls:
 
     def respond_one(self) -> None:
         """Run the oldest queued call in this thread, or pass all queued calls to the worker threads."""
-        if self._brief_in_a_row < PROVEN or not self._threads.are_idle:
+        # Under steady load, the threads would never become idle while they keep getting the calls.
+        if not (self._streak.is_proven and self._threads.are_brief):
             self._hand_over()
             return
         job = self._waiting.popleft()
@@ -64,8 +83,6 @@ class BriefCalls:
             self._threads.begin(self._waiting.popleft())
 
     def _timed(self, work: Callable[[], Any]) -> None:
-        """Run a call, and update the count of consecutive calls that finished within BRIEF_S."""
         began_s = self._clock.monotonic_s()
         work()
-        is_brief = self._clock.monotonic_s() - began_s < BRIEF_S
-        self._brief_in_a_row = self._brief_in_a_row + 1 if is_brief else 0
+        self._streak.record(began_s)

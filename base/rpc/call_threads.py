@@ -38,15 +38,16 @@ class ScheduledCall:
 
     is_counted: Whether the call counts toward gRPC's limit on concurrent calls.
     is_busy: Whether the call occupies an active thread.
+    is_brief: Whether the call only computes (base.rpc.brief_calls). It must be set before the call begins.
     """
 
-    __slots__ = ("_lock", "_when_done", "is_busy", "is_counted", "work")
+    __slots__ = ("_lock", "_when_done", "is_brief", "is_busy", "is_counted", "work")
 
     def __init__(self, lock: threading.Lock, work: Callable[[], Any] | None = None) -> None:
         """Create a call whose state is protected by the pool's `lock`."""
         self.work = work
         self.is_counted = True
-        self.is_busy = False
+        self.is_busy = self.is_brief = False
         self._lock = lock
         self._when_done: Callable[[ScheduledCall], object] | None = None
 
@@ -102,7 +103,7 @@ class CallThreads:
         self._lock = threading.Lock()
         self._queue: deque[ScheduledCall] = deque()
         self._idle: list[_Worker] = []
-        self._busy = 0
+        self._busy = self._busy_long = 0
         self._detached = 0
         self._current = threading.local()
         self.pressed = threading.Event()
@@ -129,9 +130,9 @@ class CallThreads:
         return len(self._queue)
 
     @property
-    def are_idle(self) -> bool:
-        """Whether no call is active or queued."""
-        return not self._busy and not self._queue
+    def are_brief(self) -> bool:
+        """Whether no call is queued, and all active calls are brief."""
+        return not self._busy_long and not self._queue
 
     @property
     def current(self) -> ScheduledCall:
@@ -148,6 +149,7 @@ class CallThreads:
             if job.is_busy:
                 job.is_busy = False
                 self._busy -= 1
+                self._busy_long -= not job.is_brief
                 self._detached += 1
                 self._begin_more()
         job.tell()
@@ -185,6 +187,7 @@ class CallThreads:
         job = self._queue.popleft()
         job.is_busy = True
         self._busy += 1
+        self._busy_long += not job.is_brief
         return job
 
     def _run(self, first: ScheduledCall) -> None:
@@ -202,6 +205,7 @@ class CallThreads:
             is_counted, job.is_counted = job.is_counted, False
             if job.is_busy:
                 self._busy -= 1
+                self._busy_long -= not job.is_brief
             else:
                 self._detached -= 1
             if self._queue and self._may_begin():

@@ -21,7 +21,7 @@ import grpc
 from trilith.base.rpc import web
 from trilith.base.rpc.addresses import host_of, is_loopback
 from trilith.base.rpc.backlog import Backlog
-from trilith.base.rpc.brief_calls import BRIEF_S, MOST_BYTES, MOST_WAITING, PROVEN
+from trilith.base.rpc.brief_calls import MOST_BYTES, MOST_WAITING, BriefStreak
 from trilith.base.rpc.http_calls import HttpError, decoding
 from trilith.base.rpc.json_bodies import as_utf8
 from trilith.base.rpc.metadata import bearer_token
@@ -80,7 +80,8 @@ class HttpIntake:
             SimpleQueue()
         )
         self._backlog = Backlog(clock, self._queue.qsize)
-        self._threads = self._calls = self._long_calls = self._bytes = self._brief_in_a_row = 0
+        self._threads = self._calls = self._long_calls = self._bytes = 0
+        self._streak = BriefStreak(clock)
 
     async def respond(
         self,
@@ -223,7 +224,7 @@ class HttpIntake:
     @property
     def _can_respond_in_loop(self) -> bool:
         is_idle = not self._long_calls and self._calls <= MOST_WAITING
-        return is_idle and self._brief_in_a_row >= PROVEN
+        return is_idle and self._streak.is_proven
 
     async def _in_thread(self, endpoint: Endpoint, call: _Call) -> object:
         self._long_calls += not call.may_be_brief
@@ -251,8 +252,7 @@ class HttpIntake:
             found = endpoint.work(call)
         finally:
             if call.may_be_brief:
-                is_brief = self._clock.monotonic_s() - began_s < BRIEF_S
-                self._brief_in_a_row = self._brief_in_a_row + 1 if is_brief else 0
+                self._streak.record(began_s)
         self._backlog.responded()
         return found
 

@@ -11,7 +11,14 @@ import pytest
 
 from tests.conditions import until
 from trilith.base.clock import ManualClock
-from trilith.base.rpc.brief_calls import BRIEF_S, MOST_BYTES, MOST_WAITING, PROVEN, BriefCalls
+from trilith.base.rpc.brief_calls import (
+    BRIEF_S,
+    MOST_BYTES,
+    MOST_WAITING,
+    PROVEN,
+    BriefCalls,
+    BriefStreak,
+)
 from trilith.base.rpc.call_threads import CallThreads
 from trilith.base.rpc.grpc_server import GrpcServer, GrpcSettings
 
@@ -43,7 +50,7 @@ class Calls:
         while len(self.brief):
             self.brief.respond_one()
         found = [self._ran_in.get(timeout=30) != "pool" for _ in range(count)]
-        until(lambda: self.threads.are_idle, "idle threads")
+        until(lambda: not self.threads.waiting and not self.threads._busy, "idle threads")
         return found
 
     def prove(self) -> None:
@@ -93,6 +100,31 @@ def test_no_call_is_answered_here_while_a_thread_may_have_its_turn(calls: Calls)
     calls.brief.respond_one()
     gate.set()
     assert calls.are_here(2) == [False, False]
+
+
+def test_a_brief_call_in_a_thread_does_not_send_later_calls_to_threads(calls: Calls) -> None:
+    first, second = threading.Event(), threading.Event()
+    calls.begin("Recommend", work=first.wait)
+    calls.begin(work=second.wait)
+    calls.brief.respond_one()
+    first.set()
+    until(lambda: not calls.threads.waiting, "the brief call to start")
+    calls.begin()
+    calls.brief.respond_one()
+    second.set()
+    assert calls.are_here(3) == [False, True, False]
+
+
+@pytest.mark.parametrize(("each_s", "is_proven"), [(0.9 * BRIEF_S, True), (1.1 * BRIEF_S, False)])
+def test_waiting_for_earlier_calls_does_not_make_a_call_slow(
+    each_s: float, is_proven: bool
+) -> None:
+    clock = ManualClock()
+    streak = BriefStreak(clock)
+    for _ in range(PROVEN):
+        clock.advance_s(each_s)
+        streak.record(0.0)
+    assert streak.is_proven == is_proven
 
 
 def test_a_server_answers_in_its_own_thread_and_counts_no_call_for_ever() -> None:
