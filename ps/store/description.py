@@ -35,11 +35,6 @@ class TableDescription:
     initializer: str
     slots: Mapping[int, str]
 
-    @property
-    def row_bytes(self) -> int:
-        """The stored size of a row: its ID, its time and its floats."""
-        return 8 + 4 + 4 * (self.width + self.state_width)
-
 
 @dataclass(frozen=True, slots=True)
 class DenseDescription:

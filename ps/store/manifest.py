@@ -15,6 +15,7 @@ from trilith.base.errors import CorruptFileError, SpecError
 from trilith.ps.block.block import Cursor
 from trilith.ps.block.fields import Fields
 from trilith.ps.features import FeatureDescription
+from trilith.ps.store.base_format import row_bytes
 from trilith.ps.store.description import DenseDescription, ModelDescription, TableDescription
 from trilith.ps.store.envelope import FileKind, open_record, seal_record
 from trilith.ps.store.names import cursor_of, snapshot_of
@@ -95,8 +96,10 @@ class Manifest:
     @property
     def rows_bytes(self) -> int:
         """The size that the model's rows would have in base snapshots."""
-        tables = self.description.tables.items()
-        return sum(self.rows.get(name, 0) * table.row_bytes for name, table in tables)
+        return sum(
+            self.rows.get(name, 0) * row_bytes(table.width, table.state_width)
+            for name, table in self.description.tables.items()
+        )
 
     def check_aligned(self) -> None:
         """Raise SpecError if the shards were saved at different stream offsets, which prevents resharding."""
