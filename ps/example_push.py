@@ -11,6 +11,7 @@ from trilith.base.errors import ShapeError, SpecError
 from trilith.ps.gradients import check_gradient
 from trilith.ps.kernels.losses import WEIGHTED_LOGISTIC
 from trilith.ps.optimizers import GAINS, Kalman
+from trilith.ps.table.checks import check_examples
 from trilith.ps.table.examples import NO_KALMAN_STATE, KalmanState
 from trilith.ps.table.stepper import ExampleStepper
 
@@ -34,8 +35,6 @@ class TrainedRows(Protocol):
     """The rows that examples train: a Table, a working copy, or a table of several local shards."""
 
     spec: TableSpec
-
-    def check_examples(self, examples: ExamplePush, *, now_s: int) -> None: ...
 
     def learn_examples(
         self, examples: ExamplePush, variable: Lent, beside: KalmanState, *, now_s: int, salt: int
@@ -88,10 +87,10 @@ def learn_checked(
 ) -> F32:
     """Train on the examples, and return the probabilities predicted before each update, float32[n].
 
-    Call check_optimizer() first. See DenseStore.apply for `version`. Raises ShapeError,
-    NonFiniteGradientError or TableFullError before any state changes.
+    Call check_optimizer() and Table.check_room() first. See DenseStore.apply for `version`. Raises ShapeError
+    or NonFiniteGradientError before any state changes.
     """
-    table.check_examples(examples, now_s=now_s)
+    check_examples(table.spec, examples)
     vectors = None if examples.vectors is None else examples.vectors.grads
     for name, given in (
         ("dense inputs", examples.inputs),

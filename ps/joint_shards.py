@@ -22,7 +22,6 @@ from trilith.ps.kernels.example_rows import RUN, room_for_rows
 from trilith.ps.messages import Push
 from trilith.ps.state.kernels.placed import place_rows
 from trilith.ps.table.arrays import as_fids
-from trilith.ps.table.checks import check_examples
 from trilith.ps.table.examples import Placed, for_lookups, learn_filtered
 
 if TYPE_CHECKING:
@@ -94,10 +93,6 @@ class _JointTable:
         self._tables, self._parts = [shard.table(name) for shard in shards], parts
         self._times_s = [shard.now_s(parts[0].event_ts_us) for shard in shards]
         self.spec = self._tables[0].spec
-
-    def check_examples(self, examples: ExamplePush, *, now_s: int) -> None:
-        del now_s
-        check_examples(self.spec, examples)
 
     def learn_examples(
         self, examples: ExamplePush, variable: Lent, beside: KalmanState, *, now_s: int, salt: int

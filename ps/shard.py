@@ -9,6 +9,8 @@ from contextlib import nullcontext
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
+import numpy as np
+
 from trilith.base.errors import SealInProgressError, SpecError, UnknownTableError
 from trilith.ps.admission import AdmissionFilter
 from trilith.ps.alignment import Trained
@@ -26,6 +28,7 @@ from trilith.ps.shard_spec import ShardSpec
 from trilith.ps.state.tables import StateTables
 from trilith.ps.table import Table
 from trilith.ps.table.budget import MemoryBudget
+from trilith.ps.table.checks import check_update
 from trilith.ps.weights import ShardWeights
 
 if TYPE_CHECKING:
@@ -114,13 +117,13 @@ class Shard:
         """
         if self._is_repeat(push):
             return PushReceipt(applied=False)
-        now_s = self._progress.now_s(push.event_ts_us)
+        now_s, trained = self.now_s(push.event_ts_us), {}
         for key, gradients in push.rows.items():
             name = key.removesuffix(WITH_STATE)
             self.table(name).check(gradients, now_s=now_s, with_state=key != name)
             check_gradient(f"table {name!r}", gradients.grads)
-        for name, update in push.state.items():
-            self.table(name).check_update(update, now_s=now_s)
+            trained[name] = gradients.fids
+        self._check_state(push, trained)
         if push.dense:
             self._dense.check(push.dense)
 
@@ -161,9 +164,9 @@ class Shard:
         check_optimizer(table, examples)
         if self._is_repeat(examples):
             return None
-        now_s = self._progress.now_s(examples.event_ts_us)
-        for name, update in examples.state.items():
-            self.table(name).check_update(update, now_s=now_s)
+        now_s = self.now_s(examples.event_ts_us)
+        table.check_room(examples.fids, now_s=now_s)
+        self._check_state(examples, {examples.table: examples.fids})
         if examples.vectors is not None and examples.origin is not None:
             table.check(examples.vectors, now_s=now_s)
             vectors = self._current(examples.table, examples.vectors, examples.origin)
@@ -189,13 +192,20 @@ class Shard:
         return self._progress.now_s(event_ts_us)
 
     def can_take(self, push: Push, table: str, new_rows: int) -> bool:
-        """Return whether a batch comes next, and `table` has room. Raises as push() does for its offsets and state."""
+        """Return whether a batch comes next and fits into `table`. Raises as push() does for offsets and state."""
         if self._progress.is_applied(push.spans, push.generation):
             return False
-        for name, update in push.state.items():
-            self.table(name).check_update(update, now_s=self.now_s(push.event_ts_us))
+        self._check_state(push, {})
+        new_rows += push.state[table].fids.size if table in push.state else 0
         rows = self.table(table).rows
         return len(rows) + new_rows <= rows.capacity_rows and self.budget.fill < 1
+
+    def _check_state(self, push: Push | ExamplePush, trained: Mapping[str, U64]) -> None:
+        """Raise unless the state updates are valid, and their IDs fit together with each table's trained IDs."""
+        for name, update in push.state.items():
+            check_update((table := self.table(name)).spec, update)
+            fids = np.append(update.fids, trained[name]) if name in trained else update.fids
+            table.check_room(fids, now_s=self.now_s(push.event_ts_us))
 
     def steps(self, example: ExamplePush) -> ShardSteps:
         """Begin a run of single examples, which costs far less than a push for each. Needs the Kalman optimizer."""

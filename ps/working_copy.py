@@ -22,7 +22,6 @@ from trilith.ps.optimizers import GAINS
 from trilith.ps.state.kernels.placed import copy_rows, step_rows
 from trilith.ps.table import Table
 from trilith.ps.table.arrays import as_fids, for_kernel
-from trilith.ps.table.checks import check_examples
 from trilith.ps.table.examples import Placed, learn_filtered
 from trilith.ps.table.table import KEY_WORDS
 
@@ -42,7 +41,7 @@ class WorkingCopy:
     """The rows of one batch, as a plain array. It needs the Kalman optimizer, and is not thread-safe."""
 
     def __init__(self, shards: Sequence[ShardSpec], table: str) -> None:
-        [self.spec] = (one for one in shards[0].tables if one.name == table)
+        [self.spec] = (spec for spec in shards[0].tables if spec.name == table)
         # This table stays empty, and supplies the settings and the clock.
         self._empty = Table(replace(self.spec, capacity_rows=1), seed=shards[0].seed).rows
         self._dense = DenseStore((one for at in shards for one in at.dense if not one.held), 0)
@@ -117,10 +116,6 @@ class WorkingCopy:
         head = examples.spans, examples.event_ts_us, examples.ingest_us, examples.generation
         changes = {examples.table + WITH_STATE: RowGradients(fids, rows, counts, retentions)}
         return predictions, Push(*head, changes, updates, examples.origin, examples.state)
-
-    def check_examples(self, examples: ExamplePush, *, now_s: int) -> None:
-        del now_s
-        check_examples(self.spec, examples)
 
     def learn_examples(
         self, examples: ExamplePush, variable: Lent, beside: KalmanState, *, now_s: int, salt: int

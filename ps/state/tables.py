@@ -33,7 +33,7 @@ def state_table(
 
 
 def keep_embeddings(table: Table, fids: U64, now_s: int) -> None:
-    """Give IDs their initial embeddings if they have none, and renew their TTL. Call check_update() first."""
+    """Give IDs their initial embeddings if they have none, and renew their TTL. Call Table.check_room() first."""
     from trilith.ps.state.kernels.keep import keep_rows
     from trilith.ps.table.arrays import as_fids, scratch
     from trilith.ps.table.capacity import make_room
@@ -105,7 +105,7 @@ class StateTables:
                 continue
             table = self._tables[name]
             rule = table.spec.rule
-            assert isinstance(rule, MergeRule)  # noqa: S101  # Table.check_update()
+            assert isinstance(rule, MergeRule)  # noqa: S101  # check_update() has passed
             if name in self._attached:
                 due = self._has_embedding(fids)
                 _attach(table, fids[due], rows[due], now_s)

@@ -20,7 +20,7 @@ from trilith.ps.state.kernels.keep import merge_rows
 from trilith.ps.table import bulk
 from trilith.ps.table.arrays import FLOAT32, UINT32, as_fids, for_kernel, scratch
 from trilith.ps.table.capacity import excess_rows, make_room
-from trilith.ps.table.checks import check_examples, check_gradients, check_update
+from trilith.ps.table.checks import check_examples, check_gradients
 from trilith.ps.table.examples import NO_KALMAN_STATE, learn_filtered, learn_stepwise
 from trilith.ps.table.policies import slot_policies
 from trilith.ps.table.rows import TableRows
@@ -32,7 +32,7 @@ if TYPE_CHECKING:
     from trilith.base.arrays import F32, I64, U32, U64, Bool
     from trilith.ps.block.block import TableDelta
     from trilith.ps.dense import DenseSpec
-    from trilith.ps.messages import ExamplePush, RowGradients, StateUpdate
+    from trilith.ps.messages import ExamplePush, RowGradients
     from trilith.ps.optimizers import Optimizer
     from trilith.ps.table.examples import KalmanState
     from trilith.ps.table.rows import Row
@@ -165,11 +165,6 @@ class Table:
         """
         check_gradients(self.spec, gradients, with_state=with_state)
         self.check_room(gradients.fids, now_s=now_s)
-
-    def check_update(self, update: StateUpdate, *, now_s: int = 0) -> None:
-        """Raise ShapeError or TableFullError if a state update cannot be applied at now_s."""
-        check_update(self.spec, update)
-        self.check_room(update.fids, now_s=now_s)
 
     def check_room(self, fids: U64, *, now_s: int = 0) -> None:
         """Raise TableFullError if eviction is off and the IDs may not fit. Expired rows count as free."""

@@ -10,7 +10,7 @@ import pytest
 from tests.e2e.jobs import job_text
 from tests.model.pipelines import pipeline_of
 from tests.ps.net.served import ConcurrentShard, remote, serve
-from tests.worker.learning import FEATURES, TABLE, learn, prepared, records, unusable
+from tests.worker.learning import FEATURES, TABLE, learn, prepared, ready, records, unusable
 from trilith.base.clock import ManualClock
 from trilith.base.errors import NotLeadingError, ShapeError, StaleGenerationError, TableFullError
 from trilith.job import parse_job
@@ -22,11 +22,11 @@ from trilith.model.lookup import LookupBuilder
 from trilith.model.loss import LOSSES
 from trilith.model.models import build_model
 from trilith.ps.admission import AdmitAfter
-from trilith.ps.buckets import specs_by_shard
+from trilith.ps.buckets import bucket_of, specs_by_shard
 from trilith.ps.client import RoutingClient
 from trilith.ps.dense import DenseSpec
 from trilith.ps.initializers import Initializer
-from trilith.ps.messages import WITH_STATE, Push, PushReceipt, RowGradients
+from trilith.ps.messages import WITH_STATE, Push, PushReceipt, RowGradients, StateUpdate
 from trilith.ps.optimizers import GAINS, AdaGrad, Kalman, Sgd
 from trilith.ps.server.concurrent_shard import ConcurrentShard as LockedShard
 from trilith.ps.server.concurrent_shard import ShardServerLimits
@@ -38,7 +38,7 @@ from trilith.ps.table import SlotPolicy, Table, TableSpec
 from trilith.ps.table.budget import MemoryBudget
 from trilith.worker.example_learners import example_learner
 from trilith.worker.stages import Stages
-from trilith.worker.step import Compensation
+from trilith.worker.step import BatchState, Compensation
 
 LAYOUT = FEATURES.layout
 OPTIONS = {"logistic": {}, "fm": {"dim": 4}, "deepfm": {"dim": 4, "hidden": (8,)}}
@@ -169,6 +169,20 @@ def test_a_full_table_rejects_the_batch():
     with pytest.raises(TableFullError):
         setup.train()
     assert [len(shard.table(TABLE)) for shard in setup.shards] == [0, 0]
+
+
+@pytest.mark.parametrize("far", [False, True])
+@pytest.mark.parametrize("shards", [1, 2])
+def test_a_batch_is_rejected_whole_if_its_ids_and_catalog_items_fit_only_separately(shards, far):
+    setup, fids = Setup(shards, far=far, capacity_rows=200), np.arange(1, 1_000, dtype=np.uint64)
+    of_first_shard = fids[bucket_of(fids) < 512][:190]
+    state = BatchState({TABLE: StateUpdate.keeping(of_first_shard)})
+    stages = Stages(ManualClock())
+    learner = example_learner(setup.model, LAYOUT, setup.client, 0, stages, None, setup.specs)
+    learner.offer(ready(STREAM[0])._replace(state=state))
+    with pytest.raises(TableFullError):
+        learner.advance()
+    assert setup.digests() == Setup(shards, capacity_rows=200).digests()
 
 
 def test_shards_at_their_memory_limit_refuse_new_ids():
