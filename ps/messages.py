@@ -1,6 +1,6 @@
 """The messages that a shard receives and returns: pushes, pulled rows, receipts and statistics.
 
-Do not modify a message. Those of every round trip are not frozen, because that triples the time to create them.
+Do not modify a message. Pushes, pulls and receipts are not frozen, because freezing triples their creation time.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
-"""TLS settings for all of Trilith's gRPC servers and clients.
+"""TLS settings for Trilith's servers and clients.
 
-A server reloads changed files at the next connection, and keeps the old ones while the new ones do not match,
-such as midway through a copy. A client reads its files once, when it connects.
+A gRPC server reloads changed files at the next connection, and keeps the old ones while the new ones do not
+match, such as midway through a copy. A client reads its files once, when it connects.
 """
 
 from __future__ import annotations
@@ -95,6 +95,8 @@ def open_channel(
 def ssl_context(tls: Tls, *, is_server: bool) -> ssl.SSLContext:
     """Return the context for one end of a connection without gRPC. Raises OSError for unusable PEM data."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER if is_server else ssl.PROTOCOL_TLS_CLIENT)
+    if is_server:  # a client would mistake a session ticket for the start of a response
+        context.num_tickets = 0
     if tls.cert is not None and tls.key is not None:
         with _path_of(tls.cert) as cert, _path_of(tls.key) as key:
             context.load_cert_chain(cert, key)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hmac
+import select
 import socket
 import threading
 from contextlib import suppress
@@ -18,6 +19,9 @@ if TYPE_CHECKING:
     from collections.abc import Iterable
 
     from trilith.base.rpc.tls import Tls
+
+# Cloud firewalls and NAT gateways silently drop connections that are idle for as little as four minutes.
+_KEEPALIVE_S = 60
 
 
 class Channel:
@@ -39,6 +43,9 @@ class Channel:
         try:
             connected.settimeout(CONNECT_MS / 1_000)
             connected.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+            connected.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+            if hasattr(socket, "TCP_KEEPIDLE"):  # macOS lacks it
+                connected.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, _KEEPALIVE_S)
             if tls is not None:
                 self._socket = ssl_context(tls, is_server=host is None).wrap_socket(
                     connected, host is None, server_hostname=host and (tls.server_name or host)
@@ -64,6 +71,12 @@ class Channel:
         size, checksum = wire.read_prelude(self.read(self._prelude))
         body = self.read(np.empty(size, np.uint8).data)
         return wire.split_messages(body, checksum, self._received)
+
+    def is_readable(self) -> bool:
+        """Return whether a frame has begun to arrive, or the connection has ended."""
+        poller = select.poll()
+        poller.register(self._socket, select.POLLIN)
+        return bool(poller.poll(0))
 
     def write(self, data: bytes | bytearray) -> None:
         self._socket.sendall(data)

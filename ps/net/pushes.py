@@ -44,20 +44,20 @@ class RequestStream:
 
     call: The gRPC call that lasts as long as the connection. Its keepalive pings detect a dead peer.
     connect: Opens the connection, given the call's response.
-    named: Converts an error of the call or the connection, or None for a timeout, to a PsError.
-    heard: Called after every response from the shard.
+    error_of: Converts an error of the call or the connection, or None for a timeout, to a PsError.
+    on_response: Called after every response from the shard.
     """
 
     def __init__(
         self,
         call: Any,
         connect: Callable[[bytes], Channel],
-        named: Callable[[grpc.RpcError | OSError | None], PsError],
-        heard: Callable[[], None],
+        error_of: Callable[[grpc.RpcError | OSError | None], PsError],
+        on_response: Callable[[], None],
         clock: Clock,
         deadline_s: float,
     ) -> None:
-        self._call, self._named, self._heard = call, named, heard
+        self._call, self._error_of, self._on_response = call, error_of, on_response
         self._clock, self._deadline_s = clock, deadline_s
         self._changing = threading.Lock()
         self._changed = threading.Condition(self._changing)
@@ -65,7 +65,7 @@ class RequestStream:
         self._unsent: list[Packed] = []
         self._channel: Channel | None = None
         # While the stream is busy, one thread is connecting, sending or receiving, and must end by _due_s.
-        self._is_busy, self._due_s = True, 0.0
+        self._is_busy, self._due_s = True, clock.monotonic_s() + deadline_s
         self._in_flight = 0
         self._error: PsError | None = None
         self._ended = threading.Event()
@@ -107,17 +107,18 @@ class RequestStream:
     def _advance(self, request: PendingRequest[T]) -> None:
         """Wait for the thread that is using the connection, or else read the response in flight."""
         with self._changing:
-            if request.outcome is not None:
+            if request.outcome is not None or not (self._is_busy or self._in_flight):
                 return
-            is_waiting = self._is_busy
-            is_in_time = not is_waiting or self._changed.wait(self._deadline_s)
-            if reads := not is_waiting and self._in_flight > 0:
-                # A large response cannot arrive before it is read, so a late reader needs time.
-                earliest_s = self._clock.monotonic_s() + self._deadline_s / 2
-                self._is_busy, self._due_s = True, max(self._due_s, earliest_s)
+            now_s, channel = self._clock.monotonic_s(), None if self._is_busy else self._channel
+            # A large response cannot arrive before it is read, so a late reader gets more time. A silent
+            # shard gets none, or the timeouts of several shards would add up.
+            if reads := channel is not None and (now_s < self._due_s or channel.is_readable()):
+                self._is_busy, self._due_s = True, max(self._due_s, now_s + self._deadline_s / 2)
+            elif self._changed.wait(self._due_s - now_s):
+                return
         if reads:
             self._use(self._receive)
-        elif not is_in_time:
+        else:
             self._fail(None)
 
     def end(self, error: PsError) -> None:
@@ -135,7 +136,7 @@ class RequestStream:
 
     def _fail(self, cause: grpc.RpcError | OSError | None) -> None:
         # A rejection ends the call and the connection, but does not make the shard unavailable.
-        self.end(self._error or self._named(cause))
+        self.end(self._error or self._error_of(cause))
 
     def _use(self, operation: Callable[[Channel], None]) -> None:
         """Run an operation of the thread that made the stream busy. Any failure ends the stream."""
@@ -156,7 +157,7 @@ class RequestStream:
 
     def _receive(self, channel: Channel) -> None:
         responses = channel.receive()
-        self._heard()
+        self._on_response()
         with self._changing:
             if self._error is not None:
                 return

@@ -52,22 +52,26 @@ class DataService:
             connection.SERVICE,
             {
                 connection.OPEN: streamed(self.open),
-                connection.FENCE: unary(self.fence),
-                connection.POSITIONS: unary(self.positions),
-                connection.ALIGN: unary(self.align),
+                connection.FENCE: unary("fence", self.fence),
+                connection.POSITIONS: unary("positions", self.positions),
+                connection.ALIGN: unary("align", self.align),
                 connection.READ: streamed(self.read),
                 connection.BASE: streamed(self.base),
             },
         )
 
     def _unary(
-        self, respond: Callable[[bytes, grpc.ServicerContext], bytes]
+        self, call: Call, respond: Callable[[bytes], bytes]
     ) -> grpc.RpcMethodHandler[bytes, bytes]:
         """Wrap a unary handler as a streaming one, so that the token is checked before the body is read."""
 
         def admitted(requests: Iterator[bytes], context: grpc.ServicerContext) -> bytes:
             self._admit(context)
-            return respond(next(requests, b""), context)
+            request = next(requests, b"")
+            try:
+                return respond(request)
+            except Exception as error:  # noqa: BLE001  # each is logged, and raised at the other end
+                return _rejection(call, error)
 
         return grpc.stream_unary_rpc_method_handler(admitted)
 
@@ -102,7 +106,7 @@ class DataService:
                     # The end of the call must not overtake the rejection, so the client ends it.
                     channel.read(memoryview(bytearray(1)))
         except OSError as error:
-            logger.debug("the connection with %s ended: %s", context.peer(), error)
+            context.abort(grpc.StatusCode.UNAVAILABLE, f"the training connection failed ({error})")
 
     def _serve(self, channel: Channel, requested: TargetShard) -> None:
         """Handle bundles of pushes and pulls until a request is rejected. Raises OSError."""
@@ -122,9 +126,8 @@ class DataService:
         for request in requests:
             call: Call = "pull" if is_pull(request) else "push"
             try:
-                if (
-                    call == "push" or not responses
-                ):  # a pull changes nothing, and shares the last check
+                # A pull changes nothing, so the check of the previous request suffices.
+                if call == "push" or not responses:
                     self._check(requested, call)
                 if call == "pull":
                     fids, dense = messages.read_pull_request(request)
@@ -136,38 +139,23 @@ class DataService:
                 return [*responses, messages.packed_rejection(_reported(call, error))], False
         return responses, True
 
-    def fence(self, request: bytes, context: grpc.ServicerContext) -> bytes:
+    def fence(self, request: bytes) -> bytes:
         """Reject future gradient pushes from workers that no longer own the given stream partitions."""
+        requested, owners = messages.read_fence_request(request)
+        self._check(requested, "fence")
+        self._data.fence(owners)
+        return messages.fenced_response()
 
-        def work() -> bytes:
-            requested, owners = messages.read_fence_request(request)
-            self._check(requested, "fence")
-            self._data.fence(owners)
-            return messages.fenced_response()
+    def positions(self, request: bytes) -> bytes:
+        self._check(messages.read_positions_request(request), "positions")
+        return messages.positions_response(self._data.positions())
 
-        del context
-        return _respond("fence", work)
-
-    def positions(self, request: bytes, context: grpc.ServicerContext) -> bytes:
-
-        def work() -> bytes:
-            self._check(messages.read_positions_request(request), "positions")
-            return messages.positions_response(self._data.positions())
-
-        del context
-        return _respond("positions", work)
-
-    def align(self, request: bytes, context: grpc.ServicerContext) -> bytes:
+    def align(self, request: bytes) -> bytes:
         """Return the event-time window that a worker may train on, waiting up to the request's timeout."""
-
-        def work() -> bytes:
-            requested, report, wait_ms = messages.read_align_request(request)
-            self._check(requested, "align")
-            wait_s = min(wait_ms / 1_000, _LONGEST_WAIT_S)
-            return messages.window_response(self._data.align(report, wait_s))
-
-        del context
-        return _respond("align", work)
+        requested, report, wait_ms = messages.read_align_request(request)
+        self._check(requested, "align")
+        wait_s = min(wait_ms / 1_000, _LONGEST_WAIT_S)
+        return messages.window_response(self._data.align(report, wait_s))
 
     def read(self, request: bytes, context: grpc.ServicerContext) -> Iterator[bytes]:
         """Stream the model updates after the requested version, waiting up to a timeout for the first."""
@@ -214,13 +202,6 @@ class DataService:
         said = bearer_token(context.invocation_metadata())
         if not hmac.compare_digest(said, self._token):
             context.abort(grpc.StatusCode.UNAUTHENTICATED, "the token is wrong or missing")
-
-
-def _respond(call: Call, work: Callable[[], bytes]) -> bytes:
-    try:
-        return work()
-    except Exception as error:  # noqa: BLE001  # each is logged, and raised at the other end
-        return _rejection(call, error)
 
 
 def _regrouped(parts: list[bytes | memoryview]) -> Iterator[bytes]:

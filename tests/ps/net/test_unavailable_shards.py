@@ -29,6 +29,8 @@ from tests.ps.shards import make_push
 from trilith.base.clock import SystemClock
 from trilith.base.errors import PsError, ShardFaultError, ShardUnavailableError, SpecError
 from trilith.ps.block.block import Cursor
+from trilith.ps.net import messages
+from trilith.ps.net.access import DataAccess
 from trilith.ps.net.channel import Channel
 from trilith.ps.net.data_server import ShardDataServer
 from trilith.ps.net.remote import RemoteShard
@@ -98,8 +100,51 @@ def test_a_response_that_arrived_in_time_can_be_collected_after_the_deadline(ser
     with closing(RemoteShard(server.address, 0, 1, token=TOKEN, clock=late)) as handle:
         handle.pull_dense()
         push = handle.begin_push(make_push(1, 0, 10))
+        until(push.stream._channel.is_readable, "the response arrives")
         late.monotonic_s = lambda: clock.monotonic_s() + 3_600
         assert push.result().applied
+
+
+@pytest.mark.parametrize("hangs_in", ["open", "push", "encrypted push"])
+def test_a_silent_shard_gets_no_more_time_after_the_deadline(held, monkeypatch, hangs_in) -> None:
+    """A worker waits for its shards in turn, so extra time would add up."""
+    clock = SystemClock()
+    late = SimpleNamespace(monotonic_s=clock.monotonic_s)
+    tls = DataAccess.draw(clock, encrypt=hangs_in == "encrypted push").tls
+    held.gate.clear()
+    if hangs_in == "open":
+        monkeypatch.setattr(messages, "read_open_request", lambda _: held.gate.wait(DEADLINE_S))
+    with ShardDataServer(held, token=TOKEN, tls=tls) as server:
+        handle = RemoteShard(
+            server.address, 0, 1, token=TOKEN, tls=tls, clock=late, deadline_s=DEADLINE_S
+        )
+        with closing(handle):
+            push = handle.begin_push(make_push(1, 0, 10))
+            until(lambda: hangs_in == "open" or (held.requested and not push.stream._is_busy))
+            late.monotonic_s = lambda: clock.monotonic_s() + DEADLINE_S
+            begin_s = clock.monotonic_s()
+            with pytest.raises(ShardUnavailableError, match="no response within"):
+                push.result()
+            assert clock.monotonic_s() - begin_s < DEADLINE_S / 4
+        held.gate.set()
+
+
+@pytest.mark.skipif(not hasattr(socket, "TCP_KEEPIDLE"), reason="needs TCP_KEEPIDLE")
+def test_an_idle_connection_sends_keepalives_before_a_firewall_drops_it(handle) -> None:
+    pull = handle.begin_pull({}, dense=True)
+    pull.result()
+    connected = pull.stream._channel._socket
+    assert connected.getsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE)
+    assert connected.getsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE) < 4 * 60
+
+
+def test_a_connection_that_the_shard_lost_is_reported_with_the_reason(handle) -> None:
+    pull = handle.begin_pull({}, dense=True)
+    pull.result()
+    pull.stream._channel.interrupt()
+    until(lambda: pull.stream.has_ended, "the shard ends the call")
+    assert "the other end closed the connection" in str(pull.stream._error)
+    assert handle.push(make_push(1, 0, 10)).applied
 
 
 def test_a_shard_that_hangs_after_connecting_is_given_up_at_the_deadline(held, server) -> None:
