@@ -100,6 +100,7 @@ class Plan(ModelPlan):
     follow_model: Callable[[ModelSource], FollowedModel] | None = None
     data_notes: Callable[[Source], Sequence[str]] | None = None
     warnings: tuple[str, ...] = ()
+    parses_ids: bool = False  # whether the source may leave out the strings of IDs (ADR 0138)
 
     @property
     def closes_loop(self) -> bool:
@@ -150,16 +151,6 @@ def source_columns(examples: ExampleSpec, train: TrainSection) -> tuple[str, ...
     of_events = () if train.unique is None else (train.unique.column,)
     of_labels = () if train.delay is None else train.delay.columns
     return tuple(dict.fromkeys([*examples.columns, *of_metrics, *of_events, *of_labels]))
-
-
-def id_columns(examples: ExampleSpec, train: TrainSection) -> frozenset[str]:
-    """Return the source columns of which training uses only the feature IDs."""
-    if (
-        train.delay is not None
-    ):  # waiting records are stored, and a later job may read their strings
-        return frozenset()
-    of_events = () if train.unique is None else (train.unique.column,)
-    return examples.id_columns.difference(train.metrics.columns, of_events)
 
 
 def spread(specs: Sequence[ShardSpec], shards: int) -> tuple[ShardSpec, ...]:

@@ -29,7 +29,7 @@ from trilith.job.opening.runtime import (
 from trilith.job.opening.served import loop_of, served_scores
 from trilith.job.opening.source import open_source
 from trilith.job.opening.stages import check_stages, open_staged
-from trilith.job.plan import ModelPlan, Plan, id_columns, source_columns
+from trilith.job.plan import ModelPlan, Plan, source_columns
 from trilith.job.recipe.calibration import calibration_of
 from trilith.job.recipe.defaults import Defaults
 from trilith.job.recipe.definition import definition_of
@@ -58,6 +58,7 @@ from trilith.job.recipe.training_mode import training_mode
 from trilith.job.schema.compatibility import require, setting_warnings
 from trilith.job.schema.document import ErrorLocations
 from trilith.job.schema.event_source import FilesSource
+from trilith.job.schema.sources import CsvSource, TsvSource
 from trilith.model.assemble import ExampleSpec
 from trilith.model.event_time import OffsetClock
 from trilith.model.features import describe_features
@@ -155,17 +156,18 @@ def resolve(
         check_feedback_path(job, errors)
 
     workers = train.workers if spread is None else cluster.workers
+    # Drawn negatives replace some IDs of a record's line. A later job may read the strings of waiting records.
+    parses_ids = only_trains and isinstance(settings.source, CsvSource | TsvSource)
+    parses_ids &= not (settings.stages or train.delay or getattr(settings.negatives, "draw", None))
 
     def open_all(examples: ExampleSpec) -> Source:
         needed = source_columns(examples, train)
         optional = dict.fromkeys([*examples.optional_columns, *columns_of(train.metrics.loop)])
         also = [name for name in optional if name not in needed]
         opened = open_staged
-        # Drawn negatives replace some IDs of a record, whose line would then be wrong.
-        if only_trains and not (
-            settings.stages or (settings.negatives and settings.negatives.draw)
-        ):
-            names = id_columns(examples, train).difference(optional)
+        if parses_ids:
+            of_events = () if train.unique is None else (train.unique.column,)
+            names = examples.id_columns.difference(optional, train.metrics.columns, of_events)
             opened = partial(open_source, ids=IdColumns(names, examples.features.missing))
         return opened(job, needed, errors, also=also, follow=follow, events_at=events_at)
 
@@ -189,6 +191,7 @@ def resolve(
         open_topic=impressions_topic(job, errors),
         cluster=cluster,
         fit_model=fit_model,
+        parses_ids=parses_ids,
         follow_model=partial(_followed_model, host=job),
         data_notes=partial(data_notes, job, examples, workers=workers),
     )

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from dataclasses import replace
 from functools import partial
-from itertools import islice
 from tempfile import TemporaryDirectory
 from typing import TYPE_CHECKING, Any, Literal
 
@@ -14,6 +14,7 @@ import pyarrow as pa
 from trilith.base.clock import ManualClock
 from trilith.base.jit.parallel import run_compiling
 from trilith.ingest.errors import SourceError
+from trilith.ingest.sources.id_fields import warm_up_id_fields
 from trilith.ingest.sources.ordered import OrderedReader
 from trilith.ingest.stream.events import DEFAULT_CHUNK_ROWS, live
 from trilith.model.assemble import select
@@ -220,17 +221,16 @@ def _extract_first_rows(plan: Plan) -> None:
     """Extract features from the source's first rows, if reading them is cheap."""
     if isinstance(getattr(plan.source, "reader", None), OrderedReader):
         return  # this reader would first read and sort everything
-    try:
-        for chunk in islice(plan.source.read(plan.source.partitions()[0], 0), 2):
-            columns = chunk.columns
-            if plan.examples.explode is not None:
-                columns = plan.examples.explode.explode(columns.slice(0, _ROWS)).columns
-            plan.examples.assemble(columns, np.zeros(columns.num_rows, np.int64))
-            # The later chunks of a large CSV file need other kernels (ADR 0138).
-            if chunk.span.end != DEFAULT_CHUNK_ROWS or live(plan.source) is not None:
-                return
-    except (IndexError, SourceError, FeatureError):
-        return  # the run itself reports the error
+    has_more = True
+    with suppress(StopIteration, IndexError, SourceError, FeatureError):  # the run reports them
+        names = plan.source.partitions()
+        columns = (chunk := next(iter(plan.source.read(names[0], 0)))).columns
+        has_more = len(names) > 1 or chunk.span.end == DEFAULT_CHUNK_ROWS
+        if plan.examples.explode is not None:
+            columns = plan.examples.explode.explode(columns.slice(0, _ROWS)).columns
+        plan.examples.assemble(columns, np.zeros(columns.num_rows, np.int64))
+    if plan.parses_ids and plan.examples.id_columns and (has_more or live(plan.source) is not None):
+        warm_up_id_fields()
 
 
 def warm_up_learner(

@@ -32,7 +32,7 @@ __all__ = ["DelimitedFormat", "RecordParser", "parse_options"]
 
 # Replaces a multi-character delimiter before parsing, because Arrow accepts only one character.
 _UNIT_SEPARATOR = "\x1f"
-# Smaller chunks are not worth compiling the kernel that reads IDs.
+# Smaller chunks keep their strings, because they have little time to save.
 _LEAST_FOR_IDS = 1_024
 
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import codecs
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
 
 import numpy as np
 import pyarrow as pa
@@ -11,10 +11,8 @@ import pyarrow as pa
 from trilith.ingest.arrow import arrow_array
 from trilith.ingest.kernels.fields import LANES, find_ends, identify_fields
 from trilith.ingest.stream.events import line_column
-from trilith.model.fids import MISSING_IDENTITY, aliases
-
-if TYPE_CHECKING:
-    from trilith.model.missing import MissingTexts
+from trilith.model.fids import MISSING_IDENTITY, aliases, column_fids
+from trilith.model.missing import USUAL_MISSING, MissingTexts
 
 
 class IdColumns(NamedTuple):
@@ -66,6 +64,13 @@ class IdColumns(NamedTuple):
             starts = np.stack([before[:, at] + 1, ends[:, at]], axis=1, dtype=np.int32).ravel()
             columns[name] = _strings(starts, data).take(np.arange(0, 2 * n, 2))
         return columns | {line_column(delimiter, quote, ids): _strings(lines, data)}
+
+
+def warm_up_id_fields() -> None:
+    """Compile the kernels that read IDs, which a file's first chunk does not reach."""
+    ids, names = IdColumns(frozenset("a"), USUAL_MISSING), ["a", "b"]
+    columns: Any = ids.parse(b"1,2\n", 1, ",", None, names, names)
+    column_fids(np.uint64(0), columns["a"])
 
 
 def _strings(starts: Any, text: bytes) -> Any:

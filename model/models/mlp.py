@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Protocol
 import numpy as np
 
 from trilith.model.kernels.layers import bias_relu, relu_gradient
+from trilith.model.kernels.shares import add_shares, sum_shares
 from trilith.model.kernels.sparse_product import BLOCK, sparse_backward
 from trilith.model.kernels.tile import WIDE
 from trilith.model.model import DenseShape
@@ -67,7 +68,9 @@ def _sparse_backward(x: F32, weight: F32, dout: F32, dx: F32) -> F32:
 
 
 def warm_up_layers() -> None:
-    """Compile the kernel for sparse gradients, which a warm-up batch is too small to reach."""
+    """Compile the kernels for sparse gradients and repeated IDs, which a warm-up batch is too small to reach."""
+    for kernel in (add_shares, sum_shares):
+        kernel(np.zeros(1, np.float32), np.zeros(1, np.int64), 1, np.zeros(1, np.float32))
     _sparse_backward(*np.zeros((4, WIDE, WIDE), np.float32))
 
 

@@ -6,9 +6,11 @@ import pyarrow as pa
 import pytest
 
 from trilith.base.clock import ManualClock
+from trilith.ingest.sources import id_fields
 from trilith.job import parse_job
 from trilith.job.opening.stream import open_stream
 from trilith.job.planner import resolve
+from trilith.job.warmup import warm_up
 
 IDS = ("user", "item", "site")
 USER, ITEM, SITE = ({"name": name, "kind": "categorical"} for name in IDS)
@@ -64,6 +66,22 @@ def test_columns_with_another_use_keep_their_strings(log, changes, expected):
     first, *_, last = source.read(source.partitions()[0], 0)
     assert [name for name in IDS if last.columns[name].type == pa.int64()] == expected.split()
     assert all(first.columns[name].type == pa.string() for name in IDS)
+
+
+@pytest.mark.parametrize(
+    ("sizes", "follow", "expected"),
+    [([1], False, False), ([1], True, True), ([1, 2], False, True), ([9_000], False, True)],
+)
+def test_the_warm_up_compiles_the_kernels_if_a_second_chunk_may_follow(
+    tmp_path, monkeypatch, sizes, follow, expected
+):
+    calls, kernel = [], id_fields.identify_fields
+    monkeypatch.setattr(id_fields, "identify_fields", lambda *a: calls.append(a) or kernel(*a))
+    for size in sizes:
+        lines = f"u{size},i,s,1,1700000000\n" * size
+        (tmp_path / f"{size}.csv").write_text("user,item,site,click,ts\n" + lines)
+    warm_up(plan_of(str(tmp_path), source={"follow": follow}), "worker")
+    assert bool(calls) == expected
 
 
 def test_batches_and_quarantined_records_are_those_of_strings(log):

@@ -15,6 +15,7 @@ from trilith.job.planner import resolve
 from trilith.job.warmup import ProcessRole, warm_up
 from trilith.model.features import Histories
 from trilith.model.features.statistics import Statistics
+from trilith.model.models import mlp
 from trilith.ps import joint_shards, working_copy
 from trilith.serving.server.handlers import ModelHandlers
 
@@ -79,6 +80,17 @@ def test_several_shards_warm_up_each_way_of_training_that_the_process_may_need(
         monkeypatch.setattr(module, name, lambda *a, k=kernel, n=name: called.add(n) or k(*a))
     warm_up(resolve(parse_job(job_text(train={"shards": 2}))), duty=duty)
     assert called == expected
+
+
+def test_layers_warm_up_the_kernels_of_features_with_few_ids(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    called: set[str] = set()
+    for name in ("add_shares", "sum_shares"):
+        kernel = getattr(mlp, name)
+        monkeypatch.setattr(mlp, name, lambda *a, k=kernel, n=name: called.add(n) or k(*a))
+    warm_up(resolve(parse_job(job_text(model={"kind": "deepfm"}))), duty="training")
+    assert called == {"add_shares", "sum_shares"}
 
 
 def test_a_closed_loop_compiles_the_joiner_before_it_serves(tmp_path: Path) -> None:
