@@ -17,7 +17,7 @@ from trilith.model.features import FeatureLayout
 from trilith.model.floor import FloorStage
 from trilith.model.label_outliers import extremes_shapes
 from trilith.model.model import LayeredModel
-from trilith.model.models.bfloat16 import fastest_products
+from trilith.model.models.bfloat16 import training_products
 from trilith.model.models.linear import LINEAR
 from trilith.model.normalised import BaseRate, Normaliser
 from trilith.model.platt import CalibrationStage
@@ -113,7 +113,7 @@ class Pipeline:
     @cached_property
     def _training_products(self) -> Products:
         """The matrix products of training. The process that trains chooses them for its own CPU."""
-        return fastest_products() if self.spec.allows_bfloat16 else FLOAT32
+        return training_products(self.spec.precision)
 
     def dense_shapes(self) -> Mapping[str, DenseShape]:
         parts: list[Model | Stage | BaseRate] = [self.core, *self.inputs, self._base_rate]

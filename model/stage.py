@@ -31,7 +31,7 @@ class PipelineSpec:
     shift: The logit correction for negative sampling. Only logits of examples without labels include it.
     full_batch: A regression's dense gradients shrink in proportion if a batch is smaller than this.
     options: The settings of each optional stage that is in use, by the stage's name.
-    allows_bfloat16: Whether the layers train with bfloat16 products on CPUs that gain from them.
+    precision: The precision of the layers' products in training, as in `train.precision`.
     """
 
     layout: FeatureLayout
@@ -40,7 +40,7 @@ class PipelineSpec:
     shift: float = 0.0
     options: Mapping[str, Any] = field(default_factory=dict)
     full_batch: int = 1
-    allows_bfloat16: bool = False
+    precision: str = "float32"
 
 
 class Stage:

@@ -120,15 +120,14 @@ class Defaults:
         return LOGISTIC if label is None else LOSSES[label.loss]
 
     @property
-    def needs_float32(self) -> Decision[str] | None:
-        """The decision for float32 matrix products, or None if the CPU decides."""
+    def precision(self) -> Decision[str]:
+        """The precision of matrix products in training. Any value but float32 depends on the CPU."""
+        wanted, key = self.job.settings.train.precision, "train.precision"
         if not isinstance(self.job.settings.model, DeepFmModel | DcnModel):
             return Decision("float32")
-        if self.job.settings.train.precision == "float32":
-            return Decision("float32", "the job sets it", "train.precision")
-        if self.loss.numeric_labels:
-            return Decision("float32", "a regression may need more than the 8 bits of bfloat16")
-        return None
+        if wanted == "auto" and self.loss.numeric_labels:
+            return Decision("float32", "a regression may need more precision than bfloat16", key)
+        return Decision(wanted, "the job sets it", key)
 
     def model_maker(
         self, layout: FeatureLayout, statistics: Statistics | None, stages: dict[str, object]
@@ -148,9 +147,8 @@ class Defaults:
             )
         options |= {FLOOR: True} if self.recipe.floor.value else {}
         full = min(self.job.settings.train.batch_size or _FULL_BATCH, _FULL_BATCH)
-        bias = self.recipe.initial_bias.value
-        allows_bfloat16 = self.needs_float32 is None
-        spec = PipelineSpec(layout, self.loss, bias, self._shift, options, full, allows_bfloat16)
+        bias, precision = self.recipe.initial_bias.value, self.precision.value
+        spec = PipelineSpec(layout, self.loss, bias, self._shift, options, full, precision)
         return partial(Pipeline, make_core, spec)
 
     def _module_inputs(self, statistics: Statistics) -> frozenset[str]:

@@ -75,16 +75,12 @@ def training_mode(
     reason = "the job sets it" if settings.train.batch_size else "the default for this model"
     reason += ", which grows in long streams" if growth else ""
     size = Decision(first, reason, "train.batch_size")
-    precision = Defaults(job).needs_float32 or _precision_of_cpu(is_local=is_local)
+    precision = Defaults(job).precision
+    if (wanted := precision.value) != "float32":
+        here = "bfloat16" if bfloat16.is_selected(wanted) else "float32"
+        reason = f"bfloat16 on {'AMD ' if wanted == 'auto' else ''}CPUs with AVX-512 BF16"
+        precision = Decision(here if is_local else "per worker", reason, precision.key)
     return TrainingMode(updates, size, grain.value, growth, precision)
-
-
-def _precision_of_cpu(*, is_local: bool) -> Decision[str]:
-    if not is_local:
-        return Decision("per worker", "bfloat16 if it is faster on the CPU", "train.precision")
-    if bfloat16.is_fast():
-        return Decision("bfloat16", "it is faster on this CPU", "train.precision")
-    return Decision("float32", "bfloat16 is not faster on this CPU", "train.precision")
 
 
 def _grain(given: RecipeInputs, optimizers: Sequence[Optimizer]) -> Decision[Grain]:

@@ -50,9 +50,9 @@ class TrainSection:
         256,
         default=None,
     )
-    precision: Literal["auto", "float32"] = key(
-        "Precision of the matrix products that train the layers of deepfm and dcn. auto: bfloat16 on CPUs "
-        "where it is faster, except for numeric labels. Weights, sums and serving always use float32.",
+    precision: Literal["auto", "bfloat16", "float32"] = key(
+        "Precision of the matrix products that train the layers of deepfm and dcn. bfloat16 needs a CPU with "
+        "AVX-512 BF16. auto: bfloat16 only on AMD CPUs since Zen 4, and not for numeric labels.",
         "float32",
         default="auto",
     )

@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger(__name__)
 
-# For tests: "slow" or "fast" replaces the CPU's own speed in bfloat16. A CPU without the instruction emulates it.
+# For tests: "fast" selects bfloat16 on any CPU, with an emulation if necessary, and "slow" selects float32.
 VARIABLE = "TRILITH_BFLOAT16"
 # With fewer multiplications, a call takes longer than it saves.
 _LEAST_WORK = 1 << 20
@@ -87,17 +87,21 @@ def has_instruction() -> bool:
     return {"avx512f", "avx512bw", "avx512bf16"} <= _cpu_features()
 
 
-def is_fast() -> bool:
-    """Return whether bfloat16 products beat float32 on this CPU. On Intel's CPUs, they are slower."""
+def is_selected(precision: str) -> bool:
+    """Return whether a value of `train.precision` other than float32 selects bfloat16 on this CPU."""
     if (assumed := os.environ.get(VARIABLE)) in ("slow", "fast"):
         return assumed == "fast"
-    return has_instruction() and "sse4a" in _cpu_features()  # only AMD's CPUs have SSE4a
+    # Only AMD's CPUs have SSE4a. Intel's run the instruction more slowly than float32.
+    return has_instruction() and (precision == "bfloat16" or "sse4a" in _cpu_features())
 
 
-def fastest_products() -> Products:
-    """Return the products for one model to train with on this CPU."""
-    is_usable = is_fast() and _passes_check()
-    return Bfloat16Products(is_native=has_instruction()) if is_usable else FLOAT32
+def training_products(precision: str) -> Products:
+    """Return the products for one model to train with on this CPU, given `train.precision`."""
+    if precision != "float32" and is_selected(precision):
+        return Bfloat16Products(is_native=has_instruction()) if _passes_check() else FLOAT32
+    if precision == "bfloat16":
+        logger.warning("this CPU lacks AVX-512 BF16, so train.precision falls back to float32")
+    return FLOAT32
 
 
 @cache

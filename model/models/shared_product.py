@@ -134,12 +134,9 @@ class SharedProduct:
         """After backward(), add the low-cardinality fields' scaled embedding gradients to `grads`."""
         times, lead, column = np.float32(scale), self._lead, self._in_order[:1]
         for field, taught in zip(self._shared, self._taught if self._shared else (), strict=True):
-            rows, none = (
-                np.arange(field.rows.start, field.rows.stop),
-                np.zeros(len(taught), np.float32),
-            )
-            out = grads[field.table].reshape(-1)
-            scatter(none, taught.reshape(-1), times, column, rows, lead + self._dim, lead, out)
+            rows = np.arange(field.rows.start, field.rows.stop)
+            zeros, out = np.zeros(len(taught), np.float32), grads[field.table].reshape(-1)
+            scatter(zeros, taught.reshape(-1), times, column, rows, lead + self._dim, lead, out)
 
     def _shares(self, weight: F32) -> F32:
         return self._scratch.matrix("shares", self._shared[-1].shares.stop, weight.shape[1])

@@ -67,11 +67,14 @@ def assert_matches_reference(products, x, weight, dout):
     out, dx = np.full_like(dout, 7), np.full((len(x), x.shape[1] + 3), 7, np.float32)
     products.output(x, weight, out)
     products.input_gradient(dout, weight, dx)
+    found = out, dx[:, :-3], products.weight_gradient(x, dout)
+    # The reference follows Intel's manual. Another CPU may round the float32 sums differently, which changes
+    # them far less than a wrongly rounded operand does.
+    tolerance = 1e-3 if products._is_native else 0
     with np.errstate(invalid="ignore"):
-        np.testing.assert_array_equal(out, reference(x, weight))
-        np.testing.assert_array_equal(dx[:, :-3], reference(dout, weight.T))
-        dweight = products.weight_gradient(x, dout)
-        np.testing.assert_array_equal(dweight, reference(x.T, dout, BLOCK))
+        expected = reference(x, weight), reference(dout, weight.T), reference(x.T, dout, BLOCK)
+        for own, exact in zip(found, expected, strict=True):
+            np.testing.assert_allclose(own, exact, rtol=0, atol=tolerance)
     assert (dx[:, -3:] == 7).all()
 
 
@@ -88,9 +91,10 @@ def test_products_of_any_shape_equal_the_reference(products, shape):
 
 
 @pytest.mark.parametrize("scales", [(1e-38, 1e10, 1), (1e-19, 1e-19, 1e-19)])
-def test_subnormal_operands_and_sums_become_zero(products, scales):
+def test_the_emulation_flushes_subnormal_operands_and_sums(monkeypatch, scales):
+    monkeypatch.setattr(bfloat16, "_LEAST_WORK", 0)
     scaled = map(np.multiply, operands(33, 35, 37), np.float32(scales))
-    assert_matches_reference(products, *scaled)
+    assert_matches_reference(Bfloat16Products(is_native=False), *scaled)
 
 
 def test_nan_and_infinity_reach_their_own_results_and_no_later_product(products):
@@ -132,19 +136,33 @@ def test_the_native_tile_has_the_instruction_for_any_target(cpu):
 
 
 @pytest.mark.parametrize(
-    ("features", "expected"), [({*AVX512, "sse4a"}, True), (AVX512, False), ({"sse4a"}, False)]
+    ("features", "precision", "expected"),
+    [
+        ({*AVX512, "sse4a"}, "auto", "bfloat16"),
+        ({*AVX512, "sse4a"}, "float32", "float32"),
+        (AVX512, "auto", "float32"),
+        (AVX512, "bfloat16", "bfloat16"),
+        ({"sse4a"}, "auto", "float32"),
+        ({"sse4a"}, "bfloat16", "float32"),
+    ],
 )
-def test_only_amd_cpus_with_the_instruction_are_fast(monkeypatch, features, expected):
+def test_amd_cpus_use_the_instruction_by_default_and_others_on_request(
+    monkeypatch, caplog, features, precision, expected
+):
     monkeypatch.delenv(bfloat16.VARIABLE)
     monkeypatch.setattr(bfloat16, "_cpu_features", lambda: features)
-    assert bfloat16.is_fast() == expected
+    monkeypatch.setattr(bfloat16, "_passes_check", lambda: True)
+    plan = resolve(parse_job(job_text(model={"kind": "deepfm"}, train={"precision": precision})))
+    assert plan.mode.precision.value == expected
+    assert (plan.make_model()._training_products is FLOAT32) == (expected == "float32")
+    assert ("lacks AVX-512 BF16" in caplog.text) == (precision not in ("auto", expected))
 
 
 @pytest.mark.usefixtures("_fast_cpu")
 def test_wrong_products_fall_back_to_float32_with_one_warning(monkeypatch, caplog):
     monkeypatch.setattr(bfloat16, "sum_outer_products", lambda *given: given[3].fill(0))
     with caplog.at_level(logging.WARNING):
-        assert bfloat16.fastest_products() is bfloat16.fastest_products() is FLOAT32
+        assert bfloat16.training_products("auto") is bfloat16.training_products("auto") is FLOAT32
     assert caplog.text.count("wrong results") == 1
 
 
@@ -163,8 +181,8 @@ def test_training_is_close_to_float32_and_inference_is_equal(kind, options, is_l
     layout, rng = LAYOUTS["pooled"], np.random.default_rng(7)
     options, spec = {"dim": 16, "hidden": (64, 32), **options}, PipelineSpec(layout, initial_bias=0)
     plain, fast = (
-        Pipeline(lambda _: build_model(kind, layout, options), replace(spec, allows_bfloat16=flag))
-        for flag in (False, True)
+        Pipeline(lambda _: build_model(kind, layout, options), replace(spec, precision=name))
+        for name in ("float32", "auto")
     )
     inputs = random_inputs(rng, plain, layout, example_batch(rng, layout, size))
     dlogits = np.ones(size, np.float32)
