@@ -44,7 +44,7 @@ def click_log(examples: int, ids: int = len(_VOCABULARIES), counts: int = 13) ->
     def factor(column: int) -> F64:
         """Draw a new factor for each ID of a column, and return its standardized value in each example."""
         values: F64 = world.standard_normal(_FACTORS)[ranks[column] % _FACTORS]
-        return (values - values.mean()) / (values.std() or 1.0)
+        return (values - float(values.mean())) / float(values.std() or 1)
 
     phase = sum(map(factor, _WAVE)) / len(_WAVE) ** 0.5
     logits = -1.6 + 0.3 * phase + 0.8 * np.sin(3 * phase)

@@ -5,7 +5,7 @@ All input is validated before any state changes.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, NamedTuple, Protocol
+from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
 
 from trilith.base.errors import ShapeError, SpecError
 from trilith.ps.gradients import check_gradient
@@ -49,8 +49,8 @@ class OutputStages(NamedTuple):
     observed: Callable[..., Mapping[str, F32]]
     variables: Sequence[str]
 
-    def __call__(self, *arguments: object) -> Mapping[str, F32]:
-        return self.observed(*arguments)
+    def __call__(self, *arguments: Any, **named: Any) -> Mapping[str, F32]:
+        return self.observed(*arguments, **named)
 
 
 def check_optimizer(table: Table, examples: ExamplePush) -> None:

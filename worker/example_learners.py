@@ -44,7 +44,7 @@ from trilith.worker.step import (
 )
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
+    from collections.abc import Callable, Mapping, Sequence
 
     from trilith.base.arrays import F32
     from trilith.model.batch import Batch
@@ -112,11 +112,12 @@ class ExampleLearner(SynchronousLearner):
             examples = replace(examples, state=updates, event_ts_us=event_ts_us)
         final: list[F32] = []
         if self._model.outputs and batch.size:
+            observed: Callable[..., Mapping[str, F32]]
             observed = partial(self._observed, batch, examples, pulled.dense, final)
             # Only the regression is slow. Its first batch reads other variables too.
-            is_slow = STACKING in pulled.dense and pulled.dense[STACKING].any()
-            stages = OutputStages(observed, [stage.variable for stage in self._model.outputs])
-            examples = replace(examples, observed=stages if is_slow else observed)
+            if STACKING in pulled.dense and pulled.dense[STACKING].any():
+                observed = OutputStages(observed, [stage.variable for stage in self._model.outputs])
+            examples = replace(examples, observed=observed)
         try:
             predictions, push = self._train(examples, ready, pulled)
             unshrunk, predictions = final or (None, predictions)

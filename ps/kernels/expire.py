@@ -105,7 +105,8 @@ def _last_use(t: TableArrays, layout: RowLayout, row: Int) -> np.uint64:
 @inlined
 def _oldest(t: TableArrays, layout: RowLayout, hand: Int) -> tuple[Int, Int]:
     """Return the least recently used row of the sample that starts at `hand`, or -1, and the sample's end."""
-    used, oldest, least, compared = t.counters[NEXT_ROW], np.int64(-1), _NEVER, 0
+    oldest: Int = np.int64(-1)
+    used, least, compared = t.counters[NEXT_ROW], _NEVER, 0
     if hand + _EVICTION_SAMPLE <= used and t.counters[FREE_HEAD] < 0:
         # A full table has no free rows, so this loop needs no branches.
         for k in range(_EVICTION_SAMPLE):

@@ -122,7 +122,8 @@ class DataService:
         self, requests: list[ArrayMessage], requested: TargetShard
     ) -> tuple[list[Packed], bool]:
         """Return the responses in order, up to the first rejection, and whether there is no rejection."""
-        data, responses = self._data, []
+        data = self._data
+        responses: list[Packed] = []
         for request in requests:
             call: Call = "pull" if is_pull(request) else "push"
             try:

@@ -79,7 +79,8 @@ def read_and_count(
                 rate = (min(rows[whole, total + 1], weight) / unit + 0.5) / (weight / unit + 1)
                 for key in range(1, keys):
                     row = rows[np.uint64(own[np.uint64(key)])]
-                    seen, positives = np.float64(row[total]), np.float64(row[total + 1])
+                    seen: float = np.float64(row[total])
+                    positives: float = np.float64(row[total + 1])
                     if unit != 1:
                         seen, positives = seen / unit, positives / unit
                     positives = max(positives, 0.0)
