@@ -77,7 +77,7 @@ def test_snapshots_do_not_displace_other_checkpoints():
 def dropped(chains, blocks, bases, rows=0):
     """Return the epochs that pruning deletes, given one chain for each epoch and the files' sizes by epoch."""
     made = [make_manifest(at, [one], created_us=at * 10**6) for at, one in enumerate(chains, 1)]
-    kept = {one.at: replace(one, rows={"default": rows}) for one in made}
+    kept = {manifest.at: replace(manifest, rows={"default": rows}) for manifest in made}
     files = ({(0, Cursor(at, 1)): size for at, size in one.items()} for one in (blocks, bases))
     planned = plan(Inventory(*files, kept, kept), KEEP, now_us=made[-1].created_us)
     return [at.epoch for at in planned.checkpoints]

@@ -51,7 +51,7 @@ class PlainPairs:
         negative, positive = np.ones((2, *rows.shape), np.float32)
         negative[:, -1] = 0
         self._negative, self._positive, self._keys = negative.ravel(), positive.ravel(), keys
-        self._buffers = buffers = [one.copy() for one in scratch()]
+        self._buffers = buffers = [array.copy() for array in scratch()]
         self._reads = [
             _bound(write_keys, *arguments),
             _bound(pull, table.reading, table.layout, table.policies, keys, rows.ravel(), *buffers),
