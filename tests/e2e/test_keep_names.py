@@ -116,7 +116,7 @@ def test_validate_says_whose_names_are_kept(tmp_path: Path) -> None:
     write_log(tmp_path / "log", "1.csv", 1_000_000)
     result = run("job", "validate", job(tmp_path), "--no-data")
     assert result.exit_code == 0, result.output
-    assert "kept for user, tags: 8" in result.stdout
+    assert "kept for user, tags: 96 bytes per ID" in result.stdout
     result = run("job", "validate", job(tmp_path, keep=False), "--no-data", "--json")
     assert json.loads(result.stdout)["names"] == []
 
