@@ -106,10 +106,6 @@ def padded(size: int) -> int:
     return -(-size // ALIGNMENT) * ALIGNMENT
 
 
-def row_bytes(width: int, state_width: int) -> int:
-    return 8 + 4 + 4 * width + 4 * state_width
-
-
 def column_bytes(rows: int, width: int, state_width: int) -> tuple[int, int, int, int]:
     """Return the byte sizes of a section's four arrays, without padding."""
     return 8 * rows, 4 * rows, 4 * width * rows, 4 * state_width * rows

@@ -36,6 +36,11 @@ class TableDescription:
     slots: Mapping[int, str]
 
 
+def row_bytes(width: int, state_width: int) -> int:
+    """Return the stored size of a row: its ID, its time and its floats."""
+    return 8 + 4 + 4 * (width + state_width)
+
+
 @dataclass(frozen=True, slots=True)
 class DenseDescription:
     """The stored description of a dense variable. state_size is in floats. See DenseSpec for `parts`.

@@ -15,8 +15,12 @@ from trilith.base.errors import CorruptFileError, SpecError
 from trilith.ps.block.block import Cursor
 from trilith.ps.block.fields import Fields
 from trilith.ps.features import FeatureDescription
-from trilith.ps.store.base_format import row_bytes
-from trilith.ps.store.description import DenseDescription, ModelDescription, TableDescription
+from trilith.ps.store.description import (
+    DenseDescription,
+    ModelDescription,
+    TableDescription,
+    row_bytes,
+)
 from trilith.ps.store.envelope import FileKind, open_record, seal_record
 from trilith.ps.store.names import cursor_of, snapshot_of
 

@@ -19,8 +19,9 @@ from trilith.ps.block.codec import PIECE_BYTES
 from trilith.ps.block.header import fold_onto_base
 from trilith.ps.block.merge import ChangeSet, entry_bytes, new_index
 from trilith.ps.kernels import merge
-from trilith.ps.store.base_format import row_bytes, section_ends
+from trilith.ps.store.base_format import section_ends
 from trilith.ps.store.base_writer import BaseWriter
+from trilith.ps.store.description import row_bytes
 from trilith.ps.store.reset_filter import NO_RESET, ResetFilter
 from trilith.ps.store.rows import BUCKETS, BucketRange, buckets_of, first_rows, no_rows, pick
 

@@ -8,8 +8,9 @@ from typing import TYPE_CHECKING
 import numpy as np
 
 from trilith.ps.block.block import Block, Cursor, DenseDelta, FilterDelta, TableCounter, TableDelta
-from trilith.ps.store.base_format import row_bytes, section_ends
+from trilith.ps.store.base_format import section_ends
 from trilith.ps.store.base_writer import BaseWriter
+from trilith.ps.store.description import row_bytes
 from trilith.ps.store.rows import BUCKETS, buckets_of, pick
 
 if TYPE_CHECKING:

@@ -19,6 +19,7 @@ from trilith.ps.store.age import CheckpointAges, ages_by_stamps
 from trilith.ps.store.base_format import BaseFileSection, BaseTable, section_ends
 from trilith.ps.store.checkpoint_reader import CheckpointReader, bucket_windows
 from trilith.ps.store.compaction import runs_to_merge
+from trilith.ps.store.description import row_bytes
 from trilith.ps.store.inventory import Inventory, ReachableFiles
 from trilith.ps.store.lease import current_holder
 from trilith.ps.store.lease_record import (
@@ -171,7 +172,7 @@ def test_a_section_is_halved_only_if_it_exceeds_4_mib():
 @pytest.mark.parametrize(("width", "state_width"), [(1, 0), (3, 5)])
 def test_a_stored_row_has_an_id_a_time_and_its_floats(width, state_width):
     size = np.dtype([("", "u8"), ("", "u4"), ("", "f4", (width + state_width,))]).itemsize
-    assert base_format.row_bytes(width, state_width) == size
+    assert row_bytes(width, state_width) == size
     assert base_format.section_bytes(16, width, state_width) == 16 * size
 
 
