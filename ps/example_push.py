@@ -5,7 +5,8 @@ All input is validated before any state changes.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any, Protocol
 
 from trilith.base.errors import ShapeError, SpecError
 from trilith.ps.gradients import check_gradient
@@ -43,7 +44,8 @@ class TrainedRows(Protocol):
     def update(self, gradients: RowGradients, *, now_s: int) -> None: ...
 
 
-class OutputStages(NamedTuple):
+@dataclass(frozen=True, slots=True)
+class OutputStages:
     """An ExamplePush's `observed` that uses only these variables of the store, so it need not block other pushes."""
 
     observed: Callable[..., Mapping[str, F32]]
