@@ -40,7 +40,7 @@ def marks_in(*files: str) -> list[Mark]:
     return [
         Mark(file, at, int(found[1]))
         for file in files
-        for at, text in enumerate((ROOT / file).read_text().splitlines(), start=1)
+        for at, text in enumerate((ROOT / "trilith" / file).read_text().splitlines(), start=1)
         if (found := _MARK.search(text))
     ]
 

@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 
 # The packages' own tests, and a few quick others. Those marked `ray` or `slow` are left out.
 TESTS = (
-    *(f"{package}/test_*.py" for package in PACKAGES),
+    *(f"{package.removeprefix('trilith/')}/test_*.py" for package in PACKAGES),
     "job/test_job_store.py",
     "e2e/test_warm_start.py",
     "e2e/test_earlier_stores.py",

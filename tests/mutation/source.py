@@ -8,7 +8,7 @@ from functools import cache
 from pathlib import Path
 
 ROOT = Path(__file__).parents[2]
-PACKAGES = ("ps/store", "ingest/joiner", "serving/replica", "cluster/coordinator")
+PACKAGES = ("ps/store", "trilith/ingest/joiner", "serving/replica", "cluster/coordinator")
 
 
 @dataclass(frozen=True)

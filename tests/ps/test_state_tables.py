@@ -24,10 +24,10 @@ ROOT = Path(__file__).parents[2]
 OWNERS = {
     "names": "ps/state/names.py",
     "events": "worker/stream/event_keys.py",
-    "statistics": "model/features/statistics.py",
-    "histories": "model/features/history.py",
-    "attributes": "model/features/attributes.py",
-    "vectors": "model/features/vector.py",
+    "statistics": "trilith/model/features/statistics.py",
+    "histories": "trilith/model/features/history.py",
+    "attributes": "trilith/model/features/attributes.py",
+    "vectors": "trilith/model/features/vector.py",
 }
 
 

@@ -6,5 +6,5 @@ Interface: `arrays`, `clock`, `contexts`, `errors`, `formatting`, `redaction`, `
 
 from pathlib import Path
 
-# The folder of the package `trilith`. In a checkout, its entries are links to the top-level packages.
+# The folder of the package `trilith`. In a checkout, some of its entries are links to top-level packages.
 PACKAGE_ROOT = Path(__file__).parents[1]
