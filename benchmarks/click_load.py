@@ -16,19 +16,19 @@ from trilith.cluster.fleet.local.local_fleet import LocalFleet
 from trilith.ingest.sources.synthetic import WideStreamSpec, WideSyntheticClicks
 from trilith.job.plan import Plan
 from trilith.job.schema.train_section import TrainSection
-from trilith.model.assemble import ExampleSpec
+from trilith.model.assembly.assemble import ExampleSpec
+from trilith.model.assembly.event_time import OffsetClock
 from trilith.model.batch import Batch, FidColumn
-from trilith.model.event_time import OffsetClock
 from trilith.model.features import Categorical, FeatureSpec, Numeric
-from trilith.model.labels import LabelSpec
-from trilith.model.lookup import LookupBuilder
+from trilith.model.features.lookup import LookupBuilder
+from trilith.model.labeling.labels import LabelSpec
 from trilith.model.models import build_model
 from trilith.ps.client import RoutingClient
-from trilith.ps.dense import DenseSpec
-from trilith.ps.initializers import Initializer
+from trilith.ps.dense.spec import DenseSpec
 from trilith.ps.messages import Push, RowGradients
 from trilith.ps.optimizers import AdaGrad, Adam
-from trilith.ps.shard import ShardSpec
+from trilith.ps.optimizers.initializers import Initializer
+from trilith.ps.shard.shard import ShardSpec
 from trilith.ps.store.settings import CompactSection, StoreSection
 from trilith.ps.stream import Span
 from trilith.ps.table import TableSpec

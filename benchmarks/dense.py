@@ -22,14 +22,14 @@ import numpy as np
 
 from benchmarks.harness import finish, median, parse_options
 from trilith.base.clock import SystemClock
-from trilith.ps.buckets import specs_by_shard
 from trilith.ps.client import RoutingClient
-from trilith.ps.dense import DenseSpec
+from trilith.ps.dense.spec import DenseSpec
 from trilith.ps.messages import Push
 from trilith.ps.net.data_server import ShardDataServer
 from trilith.ps.net.remote import RemoteShard
 from trilith.ps.optimizers import AdaGrad
-from trilith.ps.shard import Shard, ShardSpec
+from trilith.ps.shard.buckets import specs_by_shard
+from trilith.ps.shard.shard import Shard, ShardSpec
 from trilith.ps.stream import Span
 
 if TYPE_CHECKING:

@@ -28,7 +28,7 @@ from trilith.ps.messages import Push, RowGradients
 from trilith.ps.net.data_server import ShardDataServer
 from trilith.ps.net.remote import RemoteShard
 from trilith.ps.optimizers import AdaGrad, Kalman
-from trilith.ps.shard import Shard, ShardSpec
+from trilith.ps.shard.shard import Shard, ShardSpec
 from trilith.ps.stream import Span
 from trilith.ps.table import TableSpec
 from trilith.serving.replica.served_blocks import served_blocks, served_selection

@@ -48,7 +48,7 @@ from trilith.ingest.log.streams import LogStreams
 from trilith.ingest.stream.events import EventChunk
 from trilith.job import load_job
 from trilith.job.opening.join import open_join
-from trilith.model.packed import pack
+from trilith.model.columns.packed import pack
 from trilith.ps.stream import Span
 
 if TYPE_CHECKING:

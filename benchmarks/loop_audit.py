@@ -12,7 +12,7 @@ from trilith.ingest.sources.log_source import LogSource
 from trilith.ingest.stream.events import only_counted
 from trilith.job import load_job
 from trilith.job.planner import resolve
-from trilith.model.packed import unpack
+from trilith.model.columns.packed import unpack
 
 if TYPE_CHECKING:
     from collections.abc import Callable

@@ -23,8 +23,8 @@ from benchmarks.predict import CALLERS, Server, closed_loop, make_requests
 from benchmarks.predict_server import TABLE, features, first_block, model_of
 from trilith.base.clock import SystemClock
 from trilith.base.rpc.tokens import ClientToken
-from trilith.ps.initializers import Initializer
 from trilith.ps.optimizers import AdaGrad
+from trilith.ps.optimizers.initializers import Initializer
 from trilith.ps.table import TableSpec
 from trilith.serving.config import ServingConfig
 from trilith.serving.predict.predictor import Predictor

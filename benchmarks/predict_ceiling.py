@@ -13,7 +13,7 @@ import numpy as np
 from benchmarks.harness import median, seconds
 from benchmarks.predict_server import CANDIDATES, CONTEXT, TABLE, features, first_block, model_of
 from trilith.model.batch import Batch, FidColumn, Inputs
-from trilith.model.lookup import LookupBuilder
+from trilith.model.features.lookup import LookupBuilder
 
 if TYPE_CHECKING:
     from collections.abc import Callable

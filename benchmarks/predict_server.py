@@ -29,13 +29,13 @@ from trilith.model.features.statistic import VIEW, CounterKey, Statistic
 from trilith.model.features.statistics import EVERY_ID, Statistics
 from trilith.model.fids import column_fids, slot_prefix
 from trilith.model.models import build_model
-from trilith.model.normalised import QUANTILES
 from trilith.model.pipeline import Pipeline
-from trilith.model.stage import PipelineSpec
+from trilith.model.stages.normalized import QUANTILES
+from trilith.model.stages.stage import PipelineSpec
 from trilith.ps.block.block import Block, DenseDelta, TableDelta
-from trilith.ps.initializers import Initializer
 from trilith.ps.kernels.counters import LAST, TICK_S
 from trilith.ps.optimizers import BASE_RATE, AdaGrad
+from trilith.ps.optimizers.initializers import Initializer
 from trilith.ps.table import TableSpec
 from trilith.serving.config import ServingConfig
 from trilith.serving.predict.predictor import Predictor

@@ -33,10 +33,10 @@ from trilith.job import parse_job
 from trilith.job.planner import resolve
 from trilith.job.warmup import warm_up
 from trilith.model.batch import Inputs
-from trilith.model.lookup import LookupBuilder
+from trilith.model.features.lookup import LookupBuilder
 from trilith.model.model import prepare_to_serve
 from trilith.model.pipeline import Pipeline
-from trilith.ps.shard import Shard
+from trilith.ps.shard.shard import Shard
 
 if TYPE_CHECKING:
     from benchmarks.harness import Figures

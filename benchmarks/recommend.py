@@ -34,7 +34,7 @@ from trilith.job import parse_job
 from trilith.job.opening.source import NoSource
 from trilith.job.planner import resolve
 from trilith.ps.block.block import TableDelta
-from trilith.ps.shard import Shard
+from trilith.ps.shard.shard import Shard
 from trilith.ps.state.names import encoded_names
 from trilith.serving.predict.predictor import Predictor
 from trilith.serving.recommend.approximate import IvfIndex

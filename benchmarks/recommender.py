@@ -37,7 +37,7 @@ from trilith.job.planner import resolve
 from trilith.job.warmup import warm_up
 from trilith.model.recommender.tables import ITEMS, NEIGHBORS, SEEN, USERS
 from trilith.ps.block.log import payload_bytes
-from trilith.ps.shard import Shard
+from trilith.ps.shard.shard import Shard
 from trilith.ps.state.names import name_tables_in
 from trilith.serving.client import PredictClient
 from trilith.serving.errors import PredictError

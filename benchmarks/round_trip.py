@@ -30,7 +30,7 @@ from trilith.ps.net.data_server import ShardDataServer
 from trilith.ps.net.remote import RemoteShard
 from trilith.ps.optimizers import AdaGrad
 from trilith.ps.server.shard_server import ShardServer
-from trilith.ps.shard import ShardSpec
+from trilith.ps.shard.shard import ShardSpec
 from trilith.ps.stream import Span
 from trilith.ps.table import TableSpec
 

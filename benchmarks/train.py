@@ -34,17 +34,17 @@ from trilith.ingest.sources.file_source import FileSource
 from trilith.ingest.sources.files import find_files
 from trilith.ingest.sources.synthetic import WideStreamSpec, WideSyntheticClicks
 from trilith.job.warmup import warm_up_learner
-from trilith.model.assemble import ExampleSpec
-from trilith.model.event_time import EventTimeSpec
+from trilith.model.assembly.assemble import ExampleSpec
+from trilith.model.assembly.event_time import EventTimeSpec
 from trilith.model.features import Categorical, FeatureSpec, Numeric
-from trilith.model.labels import LabelSpec
+from trilith.model.labeling.labels import LabelSpec
 from trilith.model.loss import LOGISTIC
 from trilith.model.models import build_model
 from trilith.ps.client import RoutingClient
-from trilith.ps.dense import DenseSpec
-from trilith.ps.initializers import Initializer
+from trilith.ps.dense.spec import DenseSpec
 from trilith.ps.optimizers import BASE_RATE, GAINS, AdaGrad, Adam, FtrlProximal, Kalman, Sgd
-from trilith.ps.shard import Shard, ShardSpec
+from trilith.ps.optimizers.initializers import Initializer
+from trilith.ps.shard.shard import Shard, ShardSpec
 from trilith.ps.table import TableSpec
 from trilith.worker.example_learners import ExampleLearner
 from trilith.worker.learners import BatchLearner, with_lookups, without_lookups

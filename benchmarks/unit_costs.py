@@ -33,7 +33,7 @@ from trilith.ps.kernels.layout import row_layout
 from trilith.ps.net import messages
 from trilith.ps.net.data_server import ShardDataServer
 from trilith.ps.net.remote import RemoteShard
-from trilith.ps.routing_table import Leader, RoutingTable
+from trilith.ps.net.routing_table import Leader, RoutingTable
 from trilith.ps.server.shard_server import ShardServer
 from trilith.ps.store.compaction import compact
 from trilith.ps.store.manifest import ShardChain

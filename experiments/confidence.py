@@ -16,7 +16,7 @@ from experiments.online_model import OnlineModel
 from experiments.plots import curve, panels
 from experiments.streams import synthetic
 from trilith.ingest.sources.synthetic import ClickStreamSpec
-from trilith.model.platt import log_odds
+from trilith.model.stages.platt import log_odds
 from trilith.serving.exploration.policies import Explore, Ucb
 from trilith.serving.predict.query import Query
 

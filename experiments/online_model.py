@@ -12,14 +12,14 @@ from trilith.base.clock import SystemClock
 from trilith.job import parse_job
 from trilith.job.opening.source import NoSource
 from trilith.job.planner import resolve
-from trilith.model.assemble import concatenated
+from trilith.model.assembly.assemble import concatenated
 from trilith.model.batch import Batch, Inputs
-from trilith.model.lookup import LookupBuilder
+from trilith.model.features.lookup import LookupBuilder
 from trilith.model.pipeline import Pipeline
-from trilith.model.tiers import BASE
+from trilith.model.stages.tiers import BASE
 from trilith.ps.client import RoutingClient
-from trilith.ps.dense import DenseSpec
-from trilith.ps.shard import Shard
+from trilith.ps.dense.spec import DenseSpec
+from trilith.ps.shard.shard import Shard
 from trilith.serving.predict.predictor import Predictor
 from trilith.serving.replica.served_blocks import replica_of
 from trilith.worker.learner_factory import LearnerFactory, WorkerSettings
@@ -35,7 +35,7 @@ if TYPE_CHECKING:
 
     from trilith.base.arrays import F32, I64
     from trilith.model.model import Model
-    from trilith.model.tiers import FrozenBases
+    from trilith.model.stages.tiers import FrozenBases
     from trilith.ps.stream import Span
     from trilith.worker.learners import Outcome
 

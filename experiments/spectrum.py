@@ -65,7 +65,7 @@ DAILY = 0
 
 
 class MidnightBase:
-    """A base model that is updated only at midnight. See trilith.model.tiers.FrozenBases."""
+    """A base model that is updated only at midnight. See trilith.model.stages.tiers.FrozenBases."""
 
     def __init__(self, model: OnlineModel) -> None:
         self.number, self.model = 1, model

@@ -24,10 +24,10 @@ if TYPE_CHECKING:
 
     from trilith.base.rpc.tracing import TracingSection
     from trilith.ps.block.block import Cursor
+    from trilith.ps.block.row_order import RowOrder
     from trilith.ps.net.access import DataAccess
-    from trilith.ps.row_order import RowOrder
     from trilith.ps.server.port import RolledBack, SavedBlock, ShardServerStatus
-    from trilith.ps.shard import ShardSpec
+    from trilith.ps.shard.shard import ShardSpec
     from trilith.ps.status import InspectedRow, InspectedSlot, TableStatus
     from trilith.ps.store.manifest import Manifest
 

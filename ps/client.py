@@ -9,10 +9,8 @@ from typing import TYPE_CHECKING, TypeVar
 import numpy as np
 
 from trilith.base.errors import PsError, ShapeError
-from trilith.ps.buckets import dense_owner, even_shard_map
-from trilith.ps.dense_slices import Slice, is_large, join_weights, slice_of
+from trilith.ps.dense.slices import Slice, is_large, join_weights, slice_of
 from trilith.ps.gradients import check_push
-from trilith.ps.handle import BundlingShard, ShardHandle
 from trilith.ps.kernels.routing import group_by_shard
 from trilith.ps.messages import (
     WITH_STATE,
@@ -23,13 +21,15 @@ from trilith.ps.messages import (
     RowGradients,
     StateUpdate,
 )
+from trilith.ps.shard.buckets import dense_owner, even_shard_map
+from trilith.ps.shard.handle import BundlingShard, ShardHandle
 from trilith.ps.stream import oldest
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping, Sequence
 
     from trilith.base.arrays import F32, I64, U16, U64
-    from trilith.ps.handle import PendingCall
+    from trilith.ps.shard.handle import PendingCall
     from trilith.ps.stream import Positions
 
 T = TypeVar("T")

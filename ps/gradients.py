@@ -1,4 +1,4 @@
-"""Validate gradients before they are applied, and weights before they are saved or served."""
+"""Validate gradients before they are applied."""
 
 from __future__ import annotations
 
@@ -6,17 +6,15 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from trilith.base.errors import NonFiniteGradientError, NonFiniteWeightsError
+from trilith.base.arrays import for_kernel
+from trilith.base.errors import NonFiniteGradientError
 from trilith.ps.kernels.magnitude import largest_magnitude
 from trilith.ps.messages import WITH_STATE, RowGradients
-from trilith.ps.table.arrays import for_kernel
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
     from trilith.base.arrays import F32
-    from trilith.ps.block.block import Block
-    from trilith.ps.shard_spec import ShardSpec
 
 # Sums of squares of larger values could overflow float32 (ps.kernels.optimize).
 GRADIENT_LIMIT = 1e15
@@ -39,16 +37,3 @@ def check_push(rows: Mapping[str, RowGradients], dense: Mapping[str, F32]) -> No
         has_squares = key.endswith(WITH_STATE) or key.startswith("labels.")
         if not (has_squares and np.isfinite(grad).all()):
             check_gradient(f"dense variable {key.removesuffix(WITH_STATE)!r}", grad)
-
-
-def check_weights(spec: ShardSpec, block: Block) -> Block:
-    """Return a shard's block. Raises NonFiniteWeightsError if a trained weight is NaN or infinite."""
-    trained = {one.name for one in spec.tables if not one.is_state}
-    found = [(name, one.weights) for name, one in block.tables.items() if name in trained]
-    for name, weights in found + [(name, one.weights) for name, one in block.dense.items()]:
-        if not np.isfinite(weights).all():
-            raise NonFiniteWeightsError(
-                f"training diverged: {name!r} has NaN or infinite weights, so the model cannot be saved "
-                "or served; lower the learning rate or scale the inputs, and train again"
-            )
-    return block

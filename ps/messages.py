@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from trilith.base.arrays import F32, I64, U32, U64
     from trilith.ps.stream import Spans
 
-# In a pull or push, this suffix of a name means weights together with optimizer state (ps.working_copy).
+# In a pull or push, this suffix of a name means weights together with optimizer state (ps.per_example.working_copy).
 WITH_STATE = "\twith state"
 
 
@@ -29,7 +29,7 @@ class RowGradients:
     """Summed gradients for the unique feature IDs of one table in one batch. Do not modify the arrays.
 
     fids: uint64[n]. grads: float32[n, width], C-contiguous. counts: uint32[n], occurrences in the batch.
-    projections: float32[n] for delay compensation (ps.delay), or None to apply the gradients unchanged.
+    projections: float32[n] for delay compensation (ps.shard.delay), or None to apply the gradients unchanged.
     For a name that ends in WITH_STATE, `grads` are the offsets and `projections` the retentions.
     """
 

@@ -12,7 +12,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping, Sequence
 
     from trilith.ps.block.block import Cursor
-    from trilith.ps.routing_table import RoutingTable
+    from trilith.ps.net.routing_table import RoutingTable
     from trilith.ps.status import ReplicaStatus
     from trilith.serving.server.served_models import ServedModels
     from trilith.serving.sharded.part import Part

@@ -35,7 +35,7 @@ if TYPE_CHECKING:
     from trilith.model.model import Model
     from trilith.ps.net.access import DataAccess
     from trilith.ps.net.feed import Connect
-    from trilith.ps.shard_spec import ShardSpec
+    from trilith.ps.shard.spec import ShardSpec
     from trilith.ps.store.location import Location
     from trilith.serving.config import ServingConfig
     from trilith.serving.heartbeat import DesiredReplicaState, ReplicaCoordination

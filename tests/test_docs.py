@@ -30,9 +30,7 @@ PAGES = sorted(
     for pattern in ("*.md", "docs/**/*.md", "examples/*.md")
     for page in ROOT.glob(pattern)
 )
-_PATH = re.compile(
-    r"`((?:base|ps|model|ingest|worker|serving|job|cluster|tools|cli|proto|scripts|docs)/[\w/.]*)`"
-)
+_PATH = re.compile(r"`((?:trilith|ps|worker|serving|cluster|proto|scripts|docs)/[\w/.]*)`")
 FENCE = re.compile(r"^( *)```(\w*)\n(.*?)^ *```", re.MULTILINE | re.DOTALL)
 _LINK = re.compile(r"\]\((?!https?:)([^)\s#]*)#?([^)\s]*)\)")
 _HEADING = re.compile(r"^#+ (.*)$", re.MULTILINE)

@@ -86,6 +86,23 @@ _TABLE = {
     "plain_numbers>localized_numbers",
     ("worker.stream", "ingest.stream"): "event_times events prefetch",
     ("worker.stream", "worker.stream"): "passing_faults>transient_errors steadiness>determinism",
+    ("model", "model.columns"): "arrow canonical computed formatted_numbers list_parsing missing numbers packed "
+    "plain_values time_patterns time_units times values zone_names zones",
+    ("model", "model.assembly"): "assemble catalog_updates checks event_time explode label_delay served_scores",
+    ("model", "model.features"): "candidates flatten lookup names>id_names slates",
+    ("model", "model.labeling"): "heads label_outliers>outliers label_shares>shares labels sample_weights",
+    ("model", "model.stages"): "floor normalised>normalized platt stacking stage tiers",
+    ("model", "model.models"): "scratch torch_adapter",
+    ("model", "model.recommender"): "retrieval_logs",
+    ("ps", "ps.dense"): "dense_slices>slices",
+    ("ps", "ps.net"): "grpc_errors routing_table",
+    ("ps", "ps.optimizers"): "initializers",
+    ("ps", "ps.per_example"): "joint_shards working_copy",
+    ("ps", "ps.shard"): "alignment buckets delay digest example_push handle inspection progress "
+    "shard_spec>spec weights",
+    ("ps", "ps.state"): "event_order",
+    ("ps", "ps.block"): "row_order",
+    ("ps.state.kernels", "ps.table.kernels"): "keep",
 }  # fmt: skip
 _MOVED = {
     f"trilith.{old}.{names[0]}": ".".join(filter(None, ("trilith", new, names[-1])))
@@ -94,8 +111,8 @@ _MOVED = {
 }
 # This path is documented, so it is not deprecated.
 _KEPT = ("trilith.worker.events_service", "trilith.worker.events_service.client")
-# Pickled models name these modules, and users cannot change that.
-_PICKLED = ("trilith.tools.inline", "trilith.tools.inline.saving")
+# Pickled models name the first two modules, and the third is documented, so they cause no warning.
+_SILENT = ("trilith.tools.inline", "trilith.tools.inline.saving", "trilith.model.torch_adapter")
 
 
 def new_name(name: str) -> str | None:
@@ -121,7 +138,7 @@ class MovedModules:
 
     def exec_module(self, module: ModuleType) -> None:
         old, new = module.__name__, str(new_name(module.__name__))
-        if old not in _PICKLED:
+        if old not in _SILENT:
             warnings.warn(f"{old} has moved to {new}", DeprecationWarning, stacklevel=2)
         sys.modules[old] = import_module(new)
 

@@ -1,4 +1,4 @@
-"""Keep this worker close to the other workers in event time, by waiting for time windows (ps.alignment)."""
+"""Keep this worker close to the other workers in event time, by waiting for time windows (ps.shard.alignment)."""
 
 from __future__ import annotations
 
@@ -10,15 +10,15 @@ import numpy as np
 
 from trilith.ingest.errors import WorkerError
 from trilith.ingest.stream.events import close_stream
-from trilith.ps.alignment import Report, Window
+from trilith.ps.shard.alignment import Report, Window
 from trilith.worker.learners import ForwardingLearner
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
 
     from trilith.base.clock import Clock
-    from trilith.ps.alignment import Membership
-    from trilith.ps.handle import AligningShard
+    from trilith.ps.shard.alignment import Membership
+    from trilith.ps.shard.handle import AligningShard
     from trilith.worker.learners import Learner, Outcome, Ready
 
 # The defaults of train.max_drift and train.max_wait. In all but the largest jobs, the coordinator reassigns the partitions

@@ -20,7 +20,7 @@ import numpy as np
 
 from trilith.base.errors import NotLeadingError, ShardUnavailableError
 from trilith.ingest.sources.passes import LABELS, name_in_pass
-from trilith.model.assemble import select
+from trilith.model.assembly.assemble import select
 from trilith.ps.client import RoutingClient
 from trilith.ps.store.retired import expanded
 from trilith.ps.stream import oldest
@@ -31,7 +31,7 @@ from trilith.worker.step import spans_of
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
 
-    from trilith.ps.handle import ShardHandle
+    from trilith.ps.shard.handle import ShardHandle
     from trilith.ps.stream import Positions, Spans
     from trilith.worker.frozen_model import FrozenModel
     from trilith.worker.guard.observer import StreamObserver

@@ -9,9 +9,9 @@ from typing import TYPE_CHECKING, Literal, Protocol
 
 from trilith.ingest.errors import SourceError
 from trilith.ingest.stream.prefetch import IDLE, Prefetcher
-from trilith.ps.alignment import Membership
-from trilith.ps.handle import AligningShard
 from trilith.ps.kernels.counters import TICK_S
+from trilith.ps.shard.alignment import Membership
+from trilith.ps.shard.handle import AligningShard
 from trilith.ps.stream import stage_of
 from trilith.worker.alignment import MAX_DRIFT_S, Alignment, LeftBehindError
 from trilith.worker.early_stopping import EarlyStopping

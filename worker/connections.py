@@ -9,8 +9,8 @@ from typing import TYPE_CHECKING
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
 
-    from trilith.ps.handle import ShardHandle
-    from trilith.ps.routing_table import Leader, RoutingTable
+    from trilith.ps.net.routing_table import Leader, RoutingTable
+    from trilith.ps.shard.handle import ShardHandle
 
     # Connects to a leader, given the number of shards.
     Connect = Callable[[Leader, int], ShardHandle]

@@ -10,8 +10,8 @@ import numpy as np
 
 from trilith.ingest.errors import WorkerError
 from trilith.ingest.sources.passes import LABELS, pass_of
-from trilith.model.assemble import select
-from trilith.model.lookup import LookupBuilder
+from trilith.model.assembly.assemble import select
+from trilith.model.features.lookup import LookupBuilder
 from trilith.model.pipeline import Pipeline
 from trilith.ps.client import RoutingClient
 from trilith.worker.served_values import ServedValues

@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterable
 import numpy as np
 
 from trilith.ingest.sources.passes import name_in_pass, pass_of
-from trilith.model.assemble import select
+from trilith.model.assembly.assemble import select
 from trilith.ps.client import RoutingClient
 from trilith.ps.messages import Push
 from trilith.ps.stream import Positions, Span

@@ -9,12 +9,12 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from trilith.model.assemble import concatenated, select
+from trilith.model.assembly.assemble import concatenated, select
 from trilith.model.batch import Batch
 from trilith.model.features.enricher import Enrichment, Examples
+from trilith.model.features.lookup import LookupBuilder
 from trilith.model.features.rows import InputRows
-from trilith.model.lookup import LookupBuilder
-from trilith.model.retrieval_logs import logged_updates
+from trilith.model.recommender.retrieval_logs import logged_updates
 from trilith.ps.client import RoutingClient
 from trilith.ps.messages import StateUpdate
 from trilith.worker.delayed_labels import NOT_SERVED, DelayedLabels
@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from trilith.model.batch import IdTexts
     from trilith.model.features import FeatureLayout
     from trilith.model.features.enricher import Enricher
-    from trilith.model.retrieval_logs import RetrievalLog
+    from trilith.model.recommender.retrieval_logs import RetrievalLog
     from trilith.ps.merge_rules import MergeRule
     from trilith.worker.learners import Learner, Outcome
     from trilith.worker.stream.preparation import CatalogUpdates, CountedExamples, Prepared

@@ -10,28 +10,28 @@ import numpy as np
 
 from trilith.base.errors import NonFiniteGradientError
 from trilith.ingest.errors import WorkerError
-from trilith.model.assemble import select
+from trilith.model.assembly.assemble import select
 from trilith.model.batch import Inputs
-from trilith.model.flatten import flat_places, flatten
-from trilith.model.floor import FLOOR, floor_samples
-from trilith.model.label_outliers import limit_outliers
-from trilith.model.lookup import LookupBuilder
+from trilith.model.features.flatten import flat_places, flatten
+from trilith.model.features.lookup import LookupBuilder
+from trilith.model.features.slates import are_adjacent
+from trilith.model.labeling.outliers import limit_outliers
+from trilith.model.labeling.sample_weights import with_scaled_weights
 from trilith.model.loss import NumericLoss
 from trilith.model.models import build_model
 from trilith.model.models.linear import LINEAR
 from trilith.model.pipeline import Pipeline
-from trilith.model.platt import log_odds
-from trilith.model.sample_weights import with_scaled_weights
-from trilith.model.slates import are_adjacent
-from trilith.model.stacking import STACKING
-from trilith.model.stage import PipelineSpec
-from trilith.ps.example_push import OutputStages
-from trilith.ps.handle import ExampleShard
-from trilith.ps.joint_shards import can_join, learn_jointly
+from trilith.model.stages.floor import FLOOR, floor_samples
+from trilith.model.stages.platt import log_odds
+from trilith.model.stages.stacking import STACKING
+from trilith.model.stages.stage import PipelineSpec
 from trilith.ps.messages import WITH_STATE, ExamplePush, Pulled, Push, RowGradients
 from trilith.ps.optimizers.kernels.floor import JOINED, PREDICTION, run_floor
 from trilith.ps.optimizers.stacking import FIRST_STEP
-from trilith.ps.working_copy import WorkingCopy
+from trilith.ps.per_example.joint_shards import can_join, learn_jointly
+from trilith.ps.per_example.working_copy import WorkingCopy
+from trilith.ps.shard.example_push import OutputStages
+from trilith.ps.shard.handle import ExampleShard
 from trilith.worker.learners import Outcome, Ready, SynchronousLearner
 from trilith.worker.step import (
     BatchResult,
@@ -49,11 +49,11 @@ if TYPE_CHECKING:
     from trilith.base.arrays import F32
     from trilith.model.batch import Batch
     from trilith.model.features import FeatureLayout
-    from trilith.model.flatten import Flat
+    from trilith.model.features.flatten import Flat
     from trilith.model.model import Model
     from trilith.ps.client import RoutingClient
-    from trilith.ps.dense import DenseStore
-    from trilith.ps.shard_spec import ShardSpec
+    from trilith.ps.dense.store import DenseStore
+    from trilith.ps.shard.spec import ShardSpec
     from trilith.worker.stages import Stages
     from trilith.worker.step import Compensation
 

@@ -12,12 +12,12 @@ from typing import TYPE_CHECKING, NamedTuple
 import numpy as np
 
 from trilith.ingest.errors import WorkerError
-from trilith.model.assemble import select
+from trilith.model.assembly.assemble import select
 from trilith.model.batch import Inputs
-from trilith.model.lookup import LookupBuilder
+from trilith.model.features.lookup import LookupBuilder
 from trilith.model.pipeline import Pipeline
-from trilith.ps.handle import WeightsShard
-from trilith.ps.weights import FrozenWeights, empty_tables
+from trilith.ps.shard.handle import WeightsShard
+from trilith.ps.shard.weights import FrozenWeights, empty_tables
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from trilith.model.batch import Batch
     from trilith.model.features import FeatureLayout
     from trilith.model.model import Model
-    from trilith.ps.handle import ShardHandle
+    from trilith.ps.shard.handle import ShardHandle
     from trilith.ps.table import Table
 
 # A copy is only worth making if the budget allows this many predictions.

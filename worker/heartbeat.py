@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Literal, Protocol
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
-    from trilith.ps.routing_table import RoutingTable
+    from trilith.ps.net.routing_table import RoutingTable
     from trilith.ps.store.manifest import Skips
     from trilith.ps.stream import Positions
     from trilith.worker.guard.observation import Observed

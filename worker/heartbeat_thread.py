@@ -14,7 +14,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
     from trilith.base.clock import Clock
-    from trilith.ps.routing_table import RoutingTable
+    from trilith.ps.net.routing_table import RoutingTable
     from trilith.ps.stream import Positions
     from trilith.worker.guard.observation import Observed
     from trilith.worker.heartbeat import (

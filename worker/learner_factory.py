@@ -8,8 +8,8 @@ from typing import TYPE_CHECKING
 import numpy as np
 
 from trilith.model.features.enricher import Enrichment, Examples
-from trilith.model.label_outliers import without_outliers
-from trilith.model.lookup import LookupBuilder
+from trilith.model.features.lookup import LookupBuilder
+from trilith.model.labeling.outliers import without_outliers
 from trilith.model.models.recommender import Recommending
 from trilith.worker.alignment import MAX_WAIT_S, AlignedLearner, Alignment
 from trilith.worker.delayed_labels import DelayedLabels
@@ -32,9 +32,9 @@ if TYPE_CHECKING:
     from trilith.model.features.enricher import Enricher
     from trilith.model.model import Model
     from trilith.model.recommender.exposure import Exposure
-    from trilith.model.retrieval_logs import RetrievalLog
+    from trilith.model.recommender.retrieval_logs import RetrievalLog
     from trilith.ps.client import RoutingClient
-    from trilith.ps.shard_spec import ShardSpec
+    from trilith.ps.shard.spec import ShardSpec
     from trilith.worker.guard.settings import GuardSection
     from trilith.worker.learners import Learner, Ready
     from trilith.worker.metrics.spec import MetricsSpec

@@ -8,8 +8,8 @@ from typing import TYPE_CHECKING, NamedTuple, Protocol
 from trilith.base.errors import NonFiniteGradientError
 from trilith.ingest.stream.events import close_stream
 from trilith.model.batch import Inputs
-from trilith.model.flatten import Flattener
-from trilith.model.lookup import LookupBuilder
+from trilith.model.features.flatten import Flattener
+from trilith.model.features.lookup import LookupBuilder
 from trilith.worker.step import (
     NO_STATE,
     BatchResult,
@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 
     from trilith.model.batch import Lookup
     from trilith.model.features import FeatureLayout
-    from trilith.model.flatten import Flat
+    from trilith.model.features.flatten import Flat
     from trilith.model.model import Model
     from trilith.ps.client import RoutingClient
     from trilith.ps.messages import Pulled, PushReceipt

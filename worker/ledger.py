@@ -11,7 +11,7 @@ import numpy as np
 
 from trilith.ingest.sources.passes import LABELS, pass_of
 from trilith.ingest.stream.events import COUNTER
-from trilith.model.assemble import select
+from trilith.model.assembly.assemble import select
 from trilith.model.recommender.impressions import CLICK, INPUTS
 from trilith.worker.errors import MetricsError
 from trilith.worker.metrics.earnings import columns_of

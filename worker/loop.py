@@ -29,7 +29,7 @@ if TYPE_CHECKING:
     from trilith.base.clock import Clock
     from trilith.model.features import FeatureLayout
     from trilith.model.model import Model
-    from trilith.ps.routing_table import Leader
+    from trilith.ps.net.routing_table import Leader
     from trilith.worker.batch_loop import Interruption, OpenStream
     from trilith.worker.connections import Connect
     from trilith.worker.heartbeat import (

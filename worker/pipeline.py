@@ -19,8 +19,8 @@ if TYPE_CHECKING:
 
     from trilith.model.model import Model
     from trilith.ps.client import RoutingClient
-    from trilith.ps.handle import PendingCall
     from trilith.ps.messages import Pulled, PushReceipt
+    from trilith.ps.shard.handle import PendingCall
     from trilith.worker.learners import Ready
     from trilith.worker.stages import Stages
     from trilith.worker.step import Compensation, TrainingStep

@@ -13,8 +13,8 @@ from typing import TYPE_CHECKING, NamedTuple, Protocol
 
 import numpy as np
 
+from trilith.model.features.lookup import LookupBuilder
 from trilith.model.fids import is_anonymous
-from trilith.model.lookup import LookupBuilder
 from trilith.ps.client import RoutingClient
 from trilith.worker.learners import ForwardingLearner, Outcome
 from trilith.worker.metrics.retrieval import RetrievalSample

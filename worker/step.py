@@ -12,12 +12,12 @@ from trilith.base.errors import NonFiniteGradientError
 from trilith.ingest.errors import WorkerError
 from trilith.model.batch import Inputs
 from trilith.model.fids import IDENTITY_BITS
-from trilith.model.label_outliers import limit_outliers
+from trilith.model.labeling.outliers import limit_outliers
+from trilith.model.labeling.sample_weights import with_scaled_weights
 from trilith.model.pipeline import Pipeline
-from trilith.model.sample_weights import with_scaled_weights
-from trilith.ps.delay import projections
 from trilith.ps.gradients import check_push
 from trilith.ps.messages import Origin, Push, RowGradients, StateUpdate
+from trilith.ps.shard.delay import projections
 from trilith.ps.state.names import encoded_names
 
 if TYPE_CHECKING:
@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 
     from trilith.base.arrays import F32, I64
     from trilith.model.batch import Batch, Lookup
-    from trilith.model.lookup import LookupBuilder
+    from trilith.model.features.lookup import LookupBuilder
     from trilith.model.loss import Loss
     from trilith.model.model import Model
     from trilith.ps.client import RoutingClient
@@ -61,7 +61,7 @@ class BatchResult:
     gradients: The gradients of dense variables by name, if known.
     retrieval: What the model would have recommended for some of the examples, if the job recommends.
     metrics_unit: The divisor of the example weights in metrics.
-    unshrunk: The predictions before the floor (model.floor), if they may differ.
+    unshrunk: The predictions before the floor (model.stages.floor), if they may differ.
     """
 
     probabilities: F32 | None

@@ -32,7 +32,7 @@ from trilith.cluster.coordinator.reports import (
     ScaleReport,
     ServedModel,
 )
-from trilith.ps.grpc_errors import FACTS_KEY, KIND_KEY, error_of
+from trilith.ps.net.grpc_errors import FACTS_KEY, KIND_KEY, error_of
 from trilith.ps.status import InspectedRow, InspectedSlot, TableStatus
 
 if TYPE_CHECKING:
@@ -41,7 +41,7 @@ if TYPE_CHECKING:
 
     from trilith.base.errors import PsError
     from trilith.cluster.coordinator.reports import Pausable
-    from trilith.ps.row_order import RowOrder
+    from trilith.ps.block.row_order import RowOrder
     from trilith.ps.store.manifest import Skips
     from trilith.ps.store.serving_record import ModelSource
 

@@ -45,7 +45,7 @@ if TYPE_CHECKING:
         ScaleReport,
         ServedModel,
     )
-    from trilith.ps.row_order import RowOrder
+    from trilith.ps.block.row_order import RowOrder
     from trilith.ps.status import InspectedRow, InspectedSlot, TableStatus
     from trilith.ps.store.manifest import Skips
     from trilith.ps.store.serving_record import ModelSource

@@ -15,7 +15,7 @@ from trilith.base.rpc.metadata import abort
 from trilith.cluster.admin import admin_pb2 as pb
 from trilith.cluster.admin import admin_pb2_grpc as pb_grpc
 from trilith.cluster.admin.messages import message_of, pausable_of, ranges_of
-from trilith.ps.grpc_errors import code_of, metadata_of
+from trilith.ps.net.grpc_errors import code_of, metadata_of
 from trilith.ps.store.names import is_snapshot_name
 from trilith.ps.store.serving_record import ModelSource
 

@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from trilith.job.plan import Plan
     from trilith.ps.block.block import Cursor
     from trilith.ps.server.port import ShardServerStatus
-    from trilith.ps.shard_spec import ShardSpec
+    from trilith.ps.shard.spec import ShardSpec
     from trilith.ps.store.manifest import Manifest
 
 

@@ -56,7 +56,7 @@ if TYPE_CHECKING:
     from trilith.cluster.coordinator.history import HistoryProgress
     from trilith.cluster.coordinator.warm_start import WarmStart
     from trilith.job.plan import Plan
-    from trilith.ps.routing_table import RoutingTable
+    from trilith.ps.net.routing_table import RoutingTable
     from trilith.ps.store.manifest import Manifest
     from trilith.ps.stream import Positions
     from trilith.serving.heartbeat import DesiredReplicaState, ReplicaHeartbeat

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 from trilith.base.errors import JobBusyError
 from trilith.cluster.coordinator.members import HEARD_WITHIN_S
 from trilith.cluster.coordinator.pace import beat_s
-from trilith.ps.routing_table import RoutingTable
+from trilith.ps.net.routing_table import RoutingTable
 from trilith.serving.heartbeat import DesiredReplicaState, rows_at
 from trilith.worker.heartbeat import DesiredWorkerState
 

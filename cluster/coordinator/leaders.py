@@ -6,7 +6,7 @@ import threading
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-from trilith.ps.routing_table import Leader, RoutingTable
+from trilith.ps.net.routing_table import Leader, RoutingTable
 from trilith.ps.server.port import Work, time_left_s
 
 if TYPE_CHECKING:

@@ -19,7 +19,7 @@ from trilith.cluster.coordinator.context import without_worker_state
 from trilith.cluster.coordinator.election import Candidate, elect, has_uncommitted_rollback
 from trilith.cluster.coordinator.leaders import ShardLeader, live_processes
 from trilith.cluster.coordinator.operation_tracker import NO_REPORTER
-from trilith.ps.routing_table import Leader
+from trilith.ps.net.routing_table import Leader
 from trilith.ps.server.port import time_left_s
 
 if TYPE_CHECKING:
@@ -31,7 +31,7 @@ if TYPE_CHECKING:
     from trilith.cluster.coordinator.operation_tracker import WaitReporter
     from trilith.ps.block.block import Cursor
     from trilith.ps.server.port import ShardServerStatus
-    from trilith.ps.shard_spec import ShardSpec
+    from trilith.ps.shard.spec import ShardSpec
     from trilith.ps.store.manifest import Manifest
 
 # A process that does not respond to hello() within this time is not elected.

@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from trilith.cluster.coordinator.checkpoint_store import CheckpointStore
     from trilith.cluster.coordinator.warm_start import WarmStart
     from trilith.job.plan import Plan
-    from trilith.ps.shard_spec import ShardSpec
+    from trilith.ps.shard.spec import ShardSpec
     from trilith.ps.store.manifest import Manifest, ShardChain
 
 

@@ -10,7 +10,7 @@ from trilith.base.errors import SpecError
 from trilith.base.formatting import instant
 from trilith.ingest.sources.passes import SourcePass, skips_in_pass
 from trilith.ingest.stream.offset_ranges import difference, union
-from trilith.model.event_time import OffsetClock
+from trilith.model.assembly.event_time import OffsetClock
 from trilith.ps.store.names import retired_in
 from trilith.ps.store.retired import expanded, with_retired
 from trilith.ps.stream import EVENT_TIME, title_of, titles_of

@@ -13,7 +13,7 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from trilith.cluster.coordinator.checkpoint_store import CheckpointStore
-    from trilith.ps.shard_spec import ShardSpec
+    from trilith.ps.shard.spec import ShardSpec
     from trilith.ps.status import StoreStatus
     from trilith.ps.store.manifest import Manifest, ShardChain
 

@@ -17,7 +17,7 @@ from trilith.job.opening.stream import open_stream as stream_of_plan
 from trilith.job.recipe.delay import waiting_folder
 from trilith.model.recommender.events import EventWeights
 from trilith.model.recommender.exposure import Exposure
-from trilith.model.retrieval_logs import retrieval_logs
+from trilith.model.recommender.retrieval_logs import retrieval_logs
 from trilith.worker.heartbeat_thread import WorkerIdentity
 from trilith.worker.learner_factory import WorkerSettings
 from trilith.worker.loop import WorkerLoop

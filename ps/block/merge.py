@@ -1,4 +1,4 @@
-"""Merge consecutive updates of one shard (the newest change per ID wins), or several shards' headers."""
+"""Merge consecutive updates of one shard. The newest change of each ID wins."""
 
 from __future__ import annotations
 
@@ -9,19 +9,16 @@ import numpy as np
 import numpy.typing as npt
 
 from trilith.base.errors import ForeignBlockError, ShapeError, SpecError
-from trilith.ps.admission import AdmissionFilter, AdmitAfter, enlarged
-from trilith.ps.block.block import Block, Cursor, DenseDelta, FilterDelta, TableCounter, TableDelta
+from trilith.ps.block.block import Block, TableDelta
 from trilith.ps.block.header import fold
 from trilith.ps.kernels import merge
 from trilith.ps.kernels.routing import BUCKETS, group_by_shard
-from trilith.ps.kernels.sketch import KEYS_PER_LINE, NARROW_CEILING
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping, Sequence
+    from collections.abc import Sequence
 
     from trilith.base.arrays import F32, I32, I64, U8, U32, U64
     from trilith.ps.block.block import Block
-    from trilith.ps.stream import Positions
 
 A = TypeVar("A", bound=npt.NDArray[Any])
 
@@ -30,7 +27,6 @@ _MAX_ENTRIES = (1 << 31) - 1  # kernels number entries with int32
 _INDEX_BYTES_PER_ENTRY = 16  # 4 bytes per slot, 2 to 4 slots per entry
 # Pages that are never written cost no memory, but each copy of the rows faults in new ones.
 _GROWTH = 8
-_LEAST_COUNTED = 2  # an admission threshold below this needs no filter
 
 
 class ChangeSet:
@@ -219,84 +215,3 @@ def _merged_rows(parts: Sequence[TableDelta]) -> TableDelta:
     for array in (rows.fids, rows.last_seen_s, rows.weights, rows.state, rows.removed):
         array.setflags(write=False)
     return rows
-
-
-def combined_header(
-    headers: Sequence[Block],
-    shard: int,
-    at: Cursor,
-    positions: Positions,
-    *,
-    owns_dense: Callable[[str], bool],
-    filters_of: Sequence[Block],
-) -> Block:
-    """Build the snapshot header of a new shard from the headers of the old shards, for resharding.
-
-    Clocks, owners and the push count are the maximum over all shards, and shard 0 gets the summed counters.
-    Raises SpecError if a table's admission filters have different configurations.
-
-    headers, positions: The snapshot headers of all old shards, and their common stream offsets.
-    owns_dense: Returns whether a dense variable belongs to the new shard.
-    filters_of: The old shards from which the new shard takes rows. Their admission filters are merged.
-    """
-    newest = max(headers, key=lambda header: (header.event_ts_us, header.cursor))
-    dense: dict[str, DenseDelta] = {}
-    owners: dict[str, int] = {}
-    for header in headers:
-        dense.update({name: value for name, value in header.dense.items() if owns_dense(name)})
-        for partition, owner in header.owners.items():
-            owners[partition] = max(owner, owners.get(partition, owner))
-    names = {name for header in filters_of for name in header.filters}
-    return replace(
-        newest,
-        shard=shard,
-        epoch=at.epoch,
-        generation=at.generation,
-        after=None,
-        sealed_us=max(header.sealed_us for header in headers),
-        ingest_us=min(
-            (us for us in (h.ingest_us for h in headers) if us is not None), default=None
-        ),
-        positions=dict(positions),
-        tables={},
-        dense=dense,
-        filters={
-            name: _merged([h.filters[name] for h in filters_of if name in h.filters])
-            for name in sorted(names)
-        },
-        owners=owners,
-        counters=_summed([header.counters for header in headers]) if shard == 0 else {},
-        pushes_applied=max(header.pushes_applied for header in headers),
-        pushes_repeated=sum(header.pushes_repeated for header in headers) if shard == 0 else 0,
-    )
-
-
-def _merged(filters: Sequence[FilterDelta]) -> FilterDelta:
-    if len(filters) == 1:
-        return filters[0]
-    lines = max(one.total_lines for one in filters)
-    first, *others = (one if one.total_lines == lines else enlarged(one, lines) for one in filters)
-    # Any filter of the same size and cell width will do: counts do not depend on the threshold.
-    occurrences = NARROW_CEILING + 1 if first.wide else _LEAST_COUNTED
-    merged = AdmissionFilter(
-        {0: AdmitAfter(occurrences)}, remembered_fids=first.total_lines * KEYS_PER_LINE
-    )
-    merged.apply(first, replace=True)
-    for other in others:
-        merged.merge(other)
-    export = merged.export()
-    return first if export is None else export
-
-
-def _summed(counters: Sequence[Mapping[str, TableCounter]]) -> dict[str, TableCounter]:
-    total: dict[str, TableCounter] = {}
-    for of_shard in counters:
-        for name, counter in of_shard.items():
-            so_far = total.get(name, TableCounter())
-            total[name] = TableCounter(
-                rows_admitted=so_far.rows_admitted + counter.rows_admitted,
-                rows_expired=so_far.rows_expired + counter.rows_expired,
-                rows_evicted=so_far.rows_evicted + counter.rows_evicted,
-                occurrences_refused=so_far.occurrences_refused + counter.occurrences_refused,
-            )
-    return total

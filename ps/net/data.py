@@ -8,9 +8,9 @@ if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping
 
     from trilith.base.arrays import U64
-    from trilith.ps.alignment import Report, Window
     from trilith.ps.block.block import Block, Cursor
     from trilith.ps.messages import Pulled, Push, PushReceipt
+    from trilith.ps.shard.alignment import Report, Window
     from trilith.ps.stream import Positions
 
 # Only a leader accepts LEADERS_CALLS. Any holder of the shard, even a former leader, serves its blocks.

@@ -25,8 +25,8 @@ if TYPE_CHECKING:
     from trilith.ps.block.block import Block
     from trilith.ps.net.feed_source import BlockSource
     from trilith.ps.net.feed_store import StoredBlocks
+    from trilith.ps.net.routing_table import Leader, RoutingTable
     from trilith.ps.net.selection import Selection
-    from trilith.ps.routing_table import Leader, RoutingTable
 
     # Connects to a shard's leader, given the total number of shards.
     Connect = Callable[[Leader, int], BlockSource]

@@ -10,11 +10,11 @@ from dataclasses import astuple
 from typing import TYPE_CHECKING, NamedTuple, cast, get_args
 
 from trilith.base.errors import CorruptMessageError, ShapeError
-from trilith.ps.alignment import Membership, Report, State, Window
-from trilith.ps.grpc_errors import error_of, facts_of
 from trilith.ps.messages import Origin, Pulled, Push, PushReceipt, RowGradients, StateUpdate
+from trilith.ps.net.grpc_errors import error_of, facts_of
 from trilith.ps.net.selection import Selection
 from trilith.ps.net.wire import Message, MessageKind, pack, seal_message
+from trilith.ps.shard.alignment import Membership, Report, State, Window
 from trilith.ps.store.rows import BUCKETS, BucketRange
 from trilith.ps.stream import Span
 

@@ -23,11 +23,11 @@ from trilith.base.rpc.listening import allow_more_files
 from trilith.base.rpc.metadata import credentials
 from trilith.base.rpc.tls import open_channel
 from trilith.ps.block.codec import decode_block
-from trilith.ps.handle import ShardHandle
 from trilith.ps.net import connection, messages
 from trilith.ps.net.channel import Channel
 from trilith.ps.net.messages import TargetShard
 from trilith.ps.net.pushes import RequestStream
+from trilith.ps.shard.handle import ShardHandle
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping
@@ -35,12 +35,12 @@ if TYPE_CHECKING:
     from trilith.base.arrays import U64
     from trilith.base.clock import Clock
     from trilith.base.rpc.tls import Tls
-    from trilith.ps.alignment import Report, Window
     from trilith.ps.block.block import Block, Cursor
     from trilith.ps.messages import Pulled, Push, PushReceipt
     from trilith.ps.net.pushes import PendingRequest
     from trilith.ps.net.selection import Selection
     from trilith.ps.net.wire import ArrayMessage, Packed
+    from trilith.ps.shard.alignment import Report, Window
     from trilith.ps.stream import Positions
 
 T = TypeVar("T")

@@ -6,9 +6,9 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from trilith.ps.initializers import Initializer
 from trilith.ps.kernels.dense import init_variable
 from trilith.ps.optimizers.ftrl import FtrlProximal
+from trilith.ps.optimizers.initializers import Initializer
 
 if TYPE_CHECKING:
     from trilith.base.arrays import F32

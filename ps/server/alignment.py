@@ -6,11 +6,11 @@ import threading
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
-from trilith.ps.alignment import Aligner
+from trilith.ps.shard.alignment import Aligner
 
 if TYPE_CHECKING:
     from trilith.base.clock import Clock
-    from trilith.ps.alignment import Report, Trained, Window
+    from trilith.ps.shard.alignment import Report, Trained, Window
 
 
 class SharedAligner:

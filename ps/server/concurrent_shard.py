@@ -10,12 +10,12 @@ from typing import TYPE_CHECKING, TypeVar
 from trilith.base.errors import ForeignBlockError, NotLeadingError, SpecError
 from trilith.ps.block.log import BlockLog
 from trilith.ps.block.pieces import first_piece, last_piece, rows_piece
-from trilith.ps.example_push import OutputStages
-from trilith.ps.gradients import check_weights
 from trilith.ps.messages import WITH_STATE
 from trilith.ps.server.alignment import SharedAligner
 from trilith.ps.server.fair_lock import TwoStageLock
 from trilith.ps.server.uncommitted import SealedBlock, UncommittedBlocks
+from trilith.ps.shard.example_push import OutputStages
+from trilith.ps.shard.headers import check_weights
 from trilith.ps.status import ShardStatus
 
 if TYPE_CHECKING:
@@ -23,12 +23,12 @@ if TYPE_CHECKING:
 
     from trilith.base.arrays import F32, U64
     from trilith.base.clock import Clock
-    from trilith.ps.alignment import Report, Window
     from trilith.ps.block.block import Block, Cursor
     from trilith.ps.messages import ExamplePush, Pulled, Push, PushReceipt
-    from trilith.ps.shard import Shard
+    from trilith.ps.shard.alignment import Report, Window
+    from trilith.ps.shard.shard import Shard
+    from trilith.ps.shard.weights import ShardWeights
     from trilith.ps.stream import Positions
-    from trilith.ps.weights import ShardWeights
 
 T = TypeVar("T")
 

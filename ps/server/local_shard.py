@@ -4,24 +4,24 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from trilith.ps.handle import Done, ShardHandle
 from trilith.ps.net.selection import selected
+from trilith.ps.shard.handle import Done, ShardHandle
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping
     from contextlib import AbstractContextManager
 
     from trilith.base.arrays import F32, U64
-    from trilith.ps.alignment import Report, Window
     from trilith.ps.block.block import Block, Cursor
-    from trilith.ps.handle import PendingCall
     from trilith.ps.messages import ExamplePush, Pulled, Push, PushReceipt
     from trilith.ps.net.data import Call
     from trilith.ps.net.selection import Selection
     from trilith.ps.server.shard_server import ShardServer
-    from trilith.ps.shard import Shard
+    from trilith.ps.shard.alignment import Report, Window
+    from trilith.ps.shard.handle import PendingCall
+    from trilith.ps.shard.shard import Shard
+    from trilith.ps.shard.weights import ShardWeights
     from trilith.ps.stream import Positions
-    from trilith.ps.weights import ShardWeights
 
 
 class LocalShard(ShardHandle):

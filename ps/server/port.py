@@ -11,8 +11,8 @@ if TYPE_CHECKING:
     from collections.abc import Mapping
 
     from trilith.ps.block.block import Block, Cursor
-    from trilith.ps.row_order import RowOrder
-    from trilith.ps.shard_spec import ShardSpec
+    from trilith.ps.block.row_order import RowOrder
+    from trilith.ps.shard.spec import ShardSpec
     from trilith.ps.status import InspectedRow, InspectedSlot, ShardStatus, TableStatus
     from trilith.ps.store.manifest import Manifest
     from trilith.ps.stream import Positions

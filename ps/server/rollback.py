@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
+from trilith.base.arrays import for_kernel
 from trilith.base.errors import TableFullError
 from trilith.ps.block.block import TableDelta
 from trilith.ps.kernels.layout import FREE_EPOCH
@@ -15,14 +16,14 @@ from trilith.ps.server.kernels.compare import compare_rows
 from trilith.ps.server.port import RolledBack
 from trilith.ps.store.rows import pick
 from trilith.ps.table import Table, TableSpec
-from trilith.ps.table.arrays import for_kernel, scratch
+from trilith.ps.table.arrays import scratch
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
     from trilith.base.arrays import I64, Bool
     from trilith.ps.server.concurrent_shard import ConcurrentShard
-    from trilith.ps.shard import Shard
+    from trilith.ps.shard.shard import Shard
     from trilith.ps.store.restore import RowFilter
 
 # The mark of a live row. A new row is not in the checkpoint.

@@ -13,14 +13,14 @@ if TYPE_CHECKING:
 
     from trilith.base.arrays import F32, U64
     from trilith.base.clock import Clock
-    from trilith.ps.alignment import Report, Window
     from trilith.ps.block.block import Block, Cursor
     from trilith.ps.messages import ExamplePush, Pulled, Push, PushReceipt
     from trilith.ps.net.data import Call
     from trilith.ps.server.concurrent_shard import ConcurrentShard
-    from trilith.ps.shard import Shard
+    from trilith.ps.shard.alignment import Report, Window
+    from trilith.ps.shard.shard import Shard
+    from trilith.ps.shard.weights import ShardWeights
     from trilith.ps.stream import Positions
-    from trilith.ps.weights import ShardWeights
 
 
 class ShardAccess:

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 from trilith.base.errors import NoCheckpointError, SpecError
 from trilith.base.formatting import size
 from trilith.base.machine import memory_limit_bytes
-from trilith.ps.shard import Shard
+from trilith.ps.shard.shard import Shard
 from trilith.ps.store.catalog import CheckpointCatalog
 from trilith.ps.store.resume import Restorer
 from trilith.ps.table.memory import row_bytes
@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
     from trilith.ps.block.block import Cursor
-    from trilith.ps.shard import ShardSpec
+    from trilith.ps.shard.shard import ShardSpec
     from trilith.ps.store.location import Location
     from trilith.ps.store.manifest import Manifest, ShardChain
     from trilith.ps.store.restore import RowFilter

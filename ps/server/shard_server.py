@@ -14,8 +14,6 @@ import numpy as np
 from trilith.base.allocator import trim_heap
 from trilith.base.errors import SpecError, StaleTermError
 from trilith.base.fingerprint import code_fingerprint
-from trilith.ps import inspection
-from trilith.ps.buckets import bucket_of, even_shard_map
 from trilith.ps.server.concurrent_shard import ConcurrentShard, ShardServerLimits
 from trilith.ps.server.fair_lock import FairLock
 from trilith.ps.server.port import RolledBack, ShardServerStatus
@@ -26,6 +24,8 @@ from trilith.ps.server.shard_access import ShardAccess
 from trilith.ps.server.shard_restore import chain_of, cursor_of, restored_shard
 from trilith.ps.server.standby_bootstrap import StandbyBootstrap
 from trilith.ps.server.warmup import warm_up
+from trilith.ps.shard import inspection
+from trilith.ps.shard.buckets import bucket_of, even_shard_map
 from trilith.ps.store.opening import StoreOnDemand
 
 if TYPE_CHECKING:
@@ -33,10 +33,10 @@ if TYPE_CHECKING:
 
     from trilith.base.clock import Clock
     from trilith.ps.block.block import Cursor
+    from trilith.ps.block.row_order import RowOrder
     from trilith.ps.net.feed_source import BlockSource
-    from trilith.ps.row_order import RowOrder
     from trilith.ps.server.port import Role, SavedBlock, Work
-    from trilith.ps.shard import Shard, ShardSpec
+    from trilith.ps.shard.shard import Shard, ShardSpec
     from trilith.ps.status import InspectedRow, InspectedSlot, TableStatus
     from trilith.ps.store.location import Location
     from trilith.ps.store.manifest import Manifest
@@ -274,7 +274,7 @@ class ShardServer(ShardAccess):
         return self._holding("its tables").look(lambda shard: inspection.table_statuses([shard]))
 
     def inspect_fid(self, fid: int, table: str | None) -> list[InspectedRow]:
-        """Look up a feature ID, or return [] if another shard owns it. See ps.inspection for errors."""
+        """Look up a feature ID, or return [] if another shard owns it. See ps.shard.inspection for errors."""
         held = self._holding("inspecting a feature ID")
         bucket = int(bucket_of(np.array([fid], dtype=np.uint64))[0])
         if int(even_shard_map(held.shards)[bucket]) != held.number:

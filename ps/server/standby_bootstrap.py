@@ -8,14 +8,14 @@ from typing import TYPE_CHECKING
 from trilith.base.errors import NoCheckpointError, NoStoreError
 from trilith.ps.block.pieces import announced_rows
 from trilith.ps.server.shard_restore import cursor_of, newest_manifest, restored_shard
-from trilith.ps.shard import Shard
+from trilith.ps.shard.shard import Shard
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
 
     from trilith.ps.block.block import Block, Cursor
     from trilith.ps.server.concurrent_shard import ConcurrentShard
-    from trilith.ps.shard import ShardSpec
+    from trilith.ps.shard.shard import ShardSpec
     from trilith.ps.store.location import Location
     from trilith.ps.store.manifest import Manifest
 

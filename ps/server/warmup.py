@@ -9,16 +9,16 @@ from typing import TYPE_CHECKING
 import numpy as np
 
 from trilith.ps.block.merge import merge_blocks
-from trilith.ps.delay import warm_up_compensation
 from trilith.ps.messages import WITH_STATE, Push, RowGradients, StateUpdate
 from trilith.ps.optimizers.spec import SampleMerger
 from trilith.ps.server.rollback import compared
-from trilith.ps.shard import Shard
+from trilith.ps.shard.delay import warm_up_compensation
+from trilith.ps.shard.shard import Shard
 from trilith.ps.stream import Span
 
 if TYPE_CHECKING:
     from trilith.base.arrays import U64
-    from trilith.ps.shard import ShardSpec
+    from trilith.ps.shard.shard import ShardSpec
     from trilith.ps.table import TableSpec
 
 _ROWS = 8

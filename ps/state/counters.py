@@ -14,8 +14,8 @@ import numpy as np
 
 from trilith.base.errors import SpecError
 from trilith.base.units import format_duration
-from trilith.ps.event_order import ORDER_WORDS, TICK_S
 from trilith.ps.merge_rules import MergeRule, words_of
+from trilith.ps.state.event_order import ORDER_WORDS, TICK_S
 from trilith.ps.state.legacy import counter_settings
 
 if TYPE_CHECKING:

@@ -27,6 +27,7 @@ class LabelCounts(MergeRule):
 
     name = "label counts"
     is_idempotent = False
+    is_capped = True
 
     def merge(self, rows: F32, updates: F32) -> F32:
         from trilith.ps.state.kernels.label_counts import MOST_EXAMPLES, MOST_RARE

@@ -1,6 +1,6 @@
 """Read state tables and quantiles in the format of releases up to 499ec90.
 
-Those releases stored no event sort keys (ps.event_order), described statistics in a sentence, and kept no sketch
+Those releases stored no event sort keys (ps.state.event_order), described statistics in a sentence, and kept no sketch
 behind their quantiles.
 """
 
@@ -10,7 +10,7 @@ import json
 import re
 from typing import Any
 
-from trilith.ps.event_order import ENTRY, ORDER_WORDS
+from trilith.ps.state.event_order import ENTRY, ORDER_WORDS
 
 # The name of the dense variable with the quantiles of numeric inputs.
 QUANTILES = "quantiles"

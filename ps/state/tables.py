@@ -34,9 +34,9 @@ def state_table(
 
 def keep_embeddings(table: Table, fids: U64, now_s: int) -> None:
     """Give IDs their initial embeddings if they have none, and renew their TTL. Call Table.check_room() first."""
-    from trilith.ps.state.kernels.keep import keep_rows
     from trilith.ps.table.arrays import as_fids, scratch
     from trilith.ps.table.capacity import make_room
+    from trilith.ps.table.kernels.keep import keep_rows
 
     table.advance_clock(now_s)
     rows, fids = table.rows, as_fids(fids[table.rows.accepted(fids)])
@@ -49,8 +49,9 @@ def keep_embeddings(table: Table, fids: U64, now_s: int) -> None:
 
 def add_label_counts(table: Table, fids: U64, updates: F32, now_s: int) -> None:
     """Apply a checked update to a table with the rule LabelCounts."""
+    from trilith.base.arrays import for_kernel
     from trilith.ps.state.kernels.label_counts import add_counts
-    from trilith.ps.table.arrays import as_fids, for_kernel, scratch
+    from trilith.ps.table.arrays import as_fids, scratch
 
     rows, limit = table.rows, cast("LabelCounts", table.spec.rule).max_rows
     rows.advance_clock(now_s)

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 from trilith.base.errors import CorruptFileError, ShapeError
 from trilith.ps.block.block import TableDelta
 from trilith.ps.block.header import dense_after, fold_onto_base
-from trilith.ps.dense_slices import join_deltas
+from trilith.ps.dense.slices import join_deltas
 from trilith.ps.store.base_reader import BaseReader
 from trilith.ps.store.block_file import read_in_pieces
 from trilith.ps.store.names import block_name, version_of

@@ -22,9 +22,9 @@ if TYPE_CHECKING:
 
     from trilith.base.arrays import F32, I64
     from trilith.ps.block.block import DenseDelta
-    from trilith.ps.dense import DenseSpec, Parts
+    from trilith.ps.dense.spec import DenseSpec, Parts
     from trilith.ps.features import Features
-    from trilith.ps.shard_spec import ShardSpec
+    from trilith.ps.shard.spec import ShardSpec
     from trilith.ps.store.description import DenseDescription, ModelDescription
 
 
@@ -105,7 +105,7 @@ class DenseFit:
     def _begun(self, spec: DenseSpec) -> DenseDelta:
         """Return the variable's initial value, with zeros for the parts that read numeric inputs."""
         # Imported lazily, because loading its kernels is too slow for offline commands.
-        from trilith.ps.dense import DenseStore
+        from trilith.ps.dense.store import DenseStore
 
         begun, at_zero = (
             DenseStore([one], self._seed).export()[spec.name]

@@ -11,10 +11,10 @@ from trilith.base.errors import SpecError
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
-    from trilith.ps.dense import Parts
+    from trilith.ps.dense.spec import Parts
     from trilith.ps.features import Features
-    from trilith.ps.initializers import Initializer
-    from trilith.ps.shard import ShardSpec
+    from trilith.ps.optimizers.initializers import Initializer
+    from trilith.ps.shard.shard import ShardSpec
     from trilith.ps.table.spec import SlotPolicy, TableSpec
 
 
@@ -45,7 +45,7 @@ def row_bytes(width: int, state_width: int) -> int:
 class DenseDescription:
     """The stored description of a dense variable. state_size is in floats. See DenseSpec for `parts`.
 
-    sliced: Whether the variable is split across shards (ps.dense_slices).
+    sliced: Whether the variable is split across shards (ps.dense.slices).
     """
 
     shape: tuple[int, ...]
@@ -83,7 +83,7 @@ class ModelDescription:
 def describe(specs: Sequence[ShardSpec]) -> ModelDescription:
     """Describe the model that these shards form. Raises SpecError if their tables or seeds differ."""
     # Imported here, so that ps-admin can read a manifest without loading numpy.
-    from trilith.ps.dense_slices import is_sliced
+    from trilith.ps.dense.slices import is_sliced
 
     if not specs:
         raise SpecError("cannot describe a model without shards; pass at least one")

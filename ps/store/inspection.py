@@ -9,8 +9,8 @@ from typing import TYPE_CHECKING
 import numpy as np
 
 from trilith.base.errors import UnknownTableError
+from trilith.ps.block.row_order import first_rows, order_key
 from trilith.ps.features import named_settings
-from trilith.ps.row_order import first_rows, order_key
 from trilith.ps.state.counters import WindowedCounters, decode_counters
 from trilith.ps.state.names import name_tables_in, stored_names
 from trilith.ps.status import InspectedRow, InspectedSlot
@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from collections.abc import Mapping
 
     from trilith.ps.block.block import FilterDelta, TableDelta
-    from trilith.ps.row_order import RowOrder
+    from trilith.ps.block.row_order import RowOrder
     from trilith.ps.store.description import TableDescription
     from trilith.ps.store.location import Location
     from trilith.ps.store.manifest import Manifest

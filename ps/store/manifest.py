@@ -27,7 +27,7 @@ from trilith.ps.store.names import cursor_of, snapshot_of
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
-    from trilith.ps.dense import Parts
+    from trilith.ps.dense.spec import Parts
     from trilith.ps.features import Features
     from trilith.ps.stream import Positions
 

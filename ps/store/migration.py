@@ -1,4 +1,4 @@
-"""Migrate the state tables of releases up to 499ec90, whose rows had no event sort keys (ps.event_order).
+"""Migrate the state tables of releases up to 499ec90, whose rows had no event sort keys (ps.state.event_order).
 
 Sort keys are the last words of a row, and 0 is a valid key, so the migration pads each row with zeros.
 Their quantiles get empty sketches, which start from the stored quantiles at the next update.

@@ -1,7 +1,7 @@
 """Convert a checkpoint's contents for a job whose configuration has changed.
 
 Tables, features (TABLE.SLOT) and dense variables that the user resets are dropped. Other dense variables are
-adapted (ps.store.dense_fit) and split again across shards (ps.dense_slices). Old tables are migrated
+adapted (ps.store.dense_fit) and split again across shards (ps.dense.slices). Old tables are migrated
 (ps.store.migration).
 """
 
@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from trilith.ps.dense_slices import join_deltas, name_of, split_deltas
+from trilith.ps.dense.slices import join_deltas, name_of, split_deltas
 from trilith.ps.state.names import name_tables_in
 from trilith.ps.store.compatibility import names_dropped, regressions_dropped, rows_reset
 from trilith.ps.store.dense_fit import DenseFit, PartNames
@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from collections.abc import Collection, Iterable, Mapping, Sequence
 
     from trilith.ps.block.block import Block, TableDelta
-    from trilith.ps.shard_spec import ShardSpec
+    from trilith.ps.shard.spec import ShardSpec
     from trilith.ps.store.description import ModelDescription
     from trilith.ps.store.manifest import Manifest
 

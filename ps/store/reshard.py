@@ -6,9 +6,9 @@ from functools import partial
 from typing import TYPE_CHECKING, NamedTuple
 
 from trilith.base.errors import SpecError
-from trilith.ps.block.merge import combined_header
-from trilith.ps.buckets import dense_owner, even_shard_map
+from trilith.ps.shard.buckets import dense_owner, even_shard_map
 from trilith.ps.store.checkpoint_reader import ChainReader
+from trilith.ps.store.combined_header import combined_header
 from trilith.ps.store.manifest import ShardChain
 from trilith.ps.store.rebase import RebaseSource, rebase
 from trilith.ps.store.reset_filter import NO_RESET

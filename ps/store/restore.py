@@ -8,9 +8,9 @@ from typing import TYPE_CHECKING
 
 from trilith.base.errors import CorruptFileError, FileMissingError, ForeignFileError
 from trilith.ps.block.header import fold_onto_base
-from trilith.ps.block.merge import combined_header
-from trilith.ps.shard import Shard
+from trilith.ps.shard.shard import Shard
 from trilith.ps.store.checkpoint_reader import ChainReader
+from trilith.ps.store.combined_header import combined_header
 from trilith.ps.store.inventory import names_of
 from trilith.ps.store.reset_filter import filter_for
 from trilith.ps.store.rows import BucketRange, bucket_ranges, in_buckets
@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 
     from trilith.ps.block.block import Block, DenseDelta, TableDelta
-    from trilith.ps.shard import ShardSpec
+    from trilith.ps.shard.shard import ShardSpec
     from trilith.ps.store.location import Location
     from trilith.ps.store.manifest import Manifest
     from trilith.ps.store.reset_filter import ResetFilter

@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
     from trilith.base.clock import Clock
-    from trilith.ps.shard import Shard, ShardSpec
+    from trilith.ps.shard.shard import Shard, ShardSpec
     from trilith.ps.store.catalog import CheckpointCatalog
     from trilith.ps.store.location import Location
     from trilith.ps.store.manifest import Manifest

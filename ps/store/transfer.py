@@ -28,7 +28,7 @@ if TYPE_CHECKING:
 
     from trilith.ps.block.block import Block, TableDelta
     from trilith.ps.optimizers import Optimizer
-    from trilith.ps.shard_spec import ShardSpec
+    from trilith.ps.shard.spec import ShardSpec
     from trilith.ps.store.description import ModelDescription
     from trilith.ps.store.manifest import Manifest
 

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, TypeVar, cast
+from typing import TYPE_CHECKING
 
 import numpy as np
-import numpy.typing as npt
 
+from trilith.base.arrays import for_kernel
 from trilith.base.errors import ShapeError
 from trilith.ps.block.block import TableDelta
 from trilith.ps.kernels import index, lookup
@@ -17,7 +17,6 @@ if TYPE_CHECKING:
     from trilith.base.arrays import I64, U64
     from trilith.ps.table.recycling import RecycledMemory
 
-A = TypeVar("A", bound=npt.NDArray[Any])
 
 _WORD_BYTES = 4
 # NumPy would convert a scalar type to a dtype at every use.
@@ -109,27 +108,3 @@ def as_fids(fids: U64) -> U64:
     if fids.dtype != UINT64 or fids.ndim != 1:
         raise ShapeError(f"fids must be uint64[n], not {fids.dtype}{list(fids.shape)}")
     return for_kernel(fids)
-
-
-def for_kernel(array: A) -> A:
-    """Prepare an array for kernels that only read it, copying it if it is strided or unaligned.
-
-    Numba compiles each kernel again for strided, unaligned and read-only arrays. A read-only array is
-    therefore passed as a writable alias of the same memory, which keeps the original alive.
-    """
-    if not array.flags.carray:
-        array = cast("A", np.require(array, requirements=("C", "A")))
-        if not array.flags.writeable:
-            return cast("A", np.asarray(_Lent(array)))
-    return array
-
-
-class _Lent:
-    """A wrapper that exposes a read-only array's memory as writable, and keeps the array alive."""
-
-    __slots__ = ("__array_interface__", "_owner")
-
-    def __init__(self, array: npt.NDArray[Any]) -> None:
-        self._owner = array
-        address, _ = array.__array_interface__["data"]
-        self.__array_interface__ = {**array.__array_interface__, "data": (address, False)}

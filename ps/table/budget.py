@@ -5,7 +5,6 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from trilith.ps.merge_rules import AttachToEmbedding
-from trilith.ps.state.label_counts import LabelCounts
 from trilith.ps.table.memory import row_bytes
 
 if TYPE_CHECKING:
@@ -26,7 +25,9 @@ class MemoryBudget:
         self.limit_bytes, self._evicts = limit_bytes, evicts
         self._row_bytes = {table: row_bytes(table.spec) for table in tables}
         self._most_rows: dict[Table, int] = {}
-        capped = [table for table in self._row_bytes if isinstance(table.spec.rule, LabelCounts)]
+        capped = [
+            table for table in self._row_bytes if table.spec.rule and table.spec.rule.is_capped
+        ]
         self._evicting = [t.rows for t in self._row_bytes if t in capped or self._may_evict(t)]
 
     @property

@@ -6,9 +6,10 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
+from trilith.base.arrays import for_kernel
 from trilith.base.errors import TableFullError
 from trilith.ps.kernels import delta, index
-from trilith.ps.table.arrays import as_fids, for_kernel, scratch
+from trilith.ps.table.arrays import as_fids, scratch
 from trilith.ps.table.capacity import make_room
 from trilith.ps.table.checks import check_rows
 

@@ -6,16 +6,17 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
 
+from trilith.base.arrays import for_kernel
 from trilith.ps.kernels import logistic, lookup
 from trilith.ps.kernels.example_rows import RECENT, room_for_rows
 from trilith.ps.kernels.examples import COLUMNS, learn_examples
 from trilith.ps.kernels.lanes import LANES
-from trilith.ps.table.arrays import as_fids, for_kernel
+from trilith.ps.table.arrays import as_fids
 from trilith.ps.table.slate_steps import slate_steps
 
 if TYPE_CHECKING:
     from trilith.base.arrays import F32, I64, U64
-    from trilith.ps.dense import DenseSpec
+    from trilith.ps.dense.spec import DenseSpec
     from trilith.ps.kernels.layout import RowLayout
     from trilith.ps.messages import ExamplePush
     from trilith.ps.table.rows import TableRows

@@ -7,8 +7,8 @@ from typing import TYPE_CHECKING, Literal
 
 from trilith.base.errors import SpecError
 from trilith.ps.admission import AdmitAll
-from trilith.ps.initializers import Initializer
 from trilith.ps.merge_rules import MergeRule
+from trilith.ps.optimizers.initializers import Initializer
 
 if TYPE_CHECKING:
     from trilith.ps.admission import Admission

@@ -15,7 +15,7 @@ from trilith.ps.table.examples import filtered_arguments
 
 if TYPE_CHECKING:
     from trilith.base.arrays import F32
-    from trilith.ps.dense import DenseSpec
+    from trilith.ps.dense.spec import DenseSpec
     from trilith.ps.messages import ExamplePush
     from trilith.ps.table.examples import KalmanState
     from trilith.ps.table.table import Table

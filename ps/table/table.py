@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
+from trilith.base.arrays import for_kernel
 from trilith.base.errors import SpecError
 from trilith.base.jit.direct import resolved_once
 from trilith.ps.admission import AdmissionFilter
@@ -16,12 +17,12 @@ from trilith.ps.kernels.initialize import ZEROS
 from trilith.ps.kernels.optimize import HYPER_WIDTH, KALMAN
 from trilith.ps.messages import TableStats
 from trilith.ps.optimizers import FtrlProximal
-from trilith.ps.state.kernels.keep import merge_rows
 from trilith.ps.table import bulk
-from trilith.ps.table.arrays import FLOAT32, UINT32, as_fids, for_kernel, scratch
+from trilith.ps.table.arrays import FLOAT32, UINT32, as_fids, scratch
 from trilith.ps.table.capacity import excess_rows, make_room
 from trilith.ps.table.checks import check_examples, check_gradients
 from trilith.ps.table.examples import NO_KALMAN_STATE, learn_filtered, learn_stepwise
+from trilith.ps.table.kernels.keep import merge_rows
 from trilith.ps.table.policies import slot_policies
 from trilith.ps.table.rows import TableRows
 from trilith.ps.table.sealing import Sealing, export, export_pieces
@@ -31,7 +32,7 @@ if TYPE_CHECKING:
 
     from trilith.base.arrays import F32, I64, U32, U64, Bool
     from trilith.ps.block.block import TableDelta
-    from trilith.ps.dense import DenseSpec
+    from trilith.ps.dense.spec import DenseSpec
     from trilith.ps.messages import ExamplePush, RowGradients
     from trilith.ps.optimizers import Optimizer
     from trilith.ps.table.examples import KalmanState
@@ -181,7 +182,7 @@ class Table:
         """Apply one optimizer step per feature ID, adding rows for new IDs that the admission policy accepts.
 
         Call check() first. Returns the number of rows created and of ID occurrences that were not admitted.
-        Rows that come with optimizer state are merged instead (ps.working_copy).
+        Rows that come with optimizer state are merged instead (ps.per_example.working_copy).
 
         now_s: The event time in seconds. salt: Varies the random admission decisions between calls.
         """

@@ -17,8 +17,8 @@ if TYPE_CHECKING:
 
     from trilith.base.arrays import F32, F64, I64
     from trilith.model.batch import Inputs
-    from trilith.model.candidates import Candidates
     from trilith.model.features import FeatureLayout
+    from trilith.model.features.candidates import Candidates
     from trilith.model.model import Model
     from trilith.serving.replica.row_store import StoreFactory
     from trilith.serving.replica.weights import WeightSource

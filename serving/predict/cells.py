@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import numpy as np
 import pyarrow as pa
 
-from trilith.model.canonical import text_of
+from trilith.model.columns.canonical import text_of
 from trilith.serving import predict_pb2 as pb
 from trilith.serving.kernels import wire
 
@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from trilith.base.arrays import I64, U8, U64
-    from trilith.model.arrow import Column
+    from trilith.model.columns.arrow import Column
 
 _LOW_HALF = 0xFFFFFFFF
 

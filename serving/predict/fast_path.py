@@ -16,13 +16,13 @@ from google.protobuf.message import DecodeError
 from trilith.base.jit.decorators import BRIEF
 from trilith.base.rpc.undecodable import decoded
 from trilith.model.batch import Batch, FidColumn
+from trilith.model.columns.missing import USUAL_MISSING
+from trilith.model.columns.numbers import Numbers
+from trilith.model.columns.time_units import is_wrong_unit
 from trilith.model.features import DenseFeature, FidFeature
 from trilith.model.features.numeric import LARGEST_INPUT, Numeric
 from trilith.model.features.rows import InputRows
 from trilith.model.fids import MISSING_IDENTITY, aliases, slot_prefix
-from trilith.model.missing import USUAL_MISSING
-from trilith.model.numbers import Numbers
-from trilith.model.time_units import is_wrong_unit
 from trilith.serving import predict_pb2 as pb
 from trilith.serving.kernels import wire
 from trilith.serving.kernels.ids import REJECTED, UNUSUAL, read_features, read_few_features

@@ -8,17 +8,17 @@ from typing import TYPE_CHECKING
 import numpy as np
 import pyarrow as pa
 
-from trilith.model.arrow import lists_of
 from trilith.model.batch import FidColumn
+from trilith.model.columns.arrow import lists_of
+from trilith.model.columns.values import identifiers
 from trilith.model.features.entries import is_missing
 from trilith.model.features.history import Histories, History
 from trilith.model.fids import column_fids, slot_prefix
-from trilith.model.values import identifiers
 
 if TYPE_CHECKING:
     from trilith.base.arrays import U64
-    from trilith.model.arrow import Column
     from trilith.model.batch import Batch
+    from trilith.model.columns.arrow import Column
     from trilith.model.features import FeatureSpec
     from trilith.model.features.enricher import Pull
     from trilith.serving.predict.query import Query

@@ -1,6 +1,6 @@
 """The input columns that a request may carry, and the conversion of their values to Arrow columns.
 
-A column accepts values of any type, because the feature decides what they mean (model.values): "12", 12 and
+A column accepts values of any type, because the feature decides what they mean (model.columns.values): "12", 12 and
 12.0 are the same ID, and "1.5" is a number.
 """
 
@@ -12,14 +12,14 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 import pyarrow as pa
 
-from trilith.model.arrow import Lists
+from trilith.model.columns.arrow import Lists
 from trilith.serving.errors import FeatureValueError
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from trilith.base.arrays import I64
-    from trilith.model.arrow import Column
+    from trilith.model.columns.arrow import Column
     from trilith.model.features import FeatureSpec
 
 # The types of values in a request.

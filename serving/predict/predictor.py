@@ -12,21 +12,21 @@ import numpy as np
 import pyarrow as pa
 
 from trilith.base.jit.decorators import BRIEF
-from trilith.model.assemble import select
+from trilith.model.assembly.assemble import select
 from trilith.model.batch import Batch, FidColumn, Inputs
-from trilith.model.candidates import Candidates
-from trilith.model.computed import SUBJECT as COMPUTED
+from trilith.model.columns.computed import SUBJECT as COMPUTED
+from trilith.model.columns.values import shown
 from trilith.model.errors import ModelError
 from trilith.model.explanation import explain
+from trilith.model.features.candidates import Candidates
 from trilith.model.features.enricher import Examples
+from trilith.model.features.lookup import LookupBuilder
 from trilith.model.fids import IDENTITY_MASK, MISSING_IDENTITY
-from trilith.model.heads import OneHead
-from trilith.model.lookup import LookupBuilder
+from trilith.model.labeling.heads import OneHead
 from trilith.model.loss import Loss, finite_predictions
 from trilith.model.model import prepare_to_serve
 from trilith.model.pipeline import Pipeline
-from trilith.model.platt import log_odds
-from trilith.model.values import shown
+from trilith.model.stages.platt import log_odds
 from trilith.ps.optimizers.kernels.floor import SLOPE
 from trilith.serving.errors import BadRequestError, FeatureValueError, ServingError
 from trilith.serving.exploration.policies import (
@@ -54,7 +54,7 @@ if TYPE_CHECKING:
 
     from trilith.base.arrays import F32, F64, I64, U64
     from trilith.base.clock import Clock
-    from trilith.model.arrow import Column
+    from trilith.model.columns.arrow import Column
     from trilith.model.features import FeatureSpec
     from trilith.model.features.spec import Extracted
     from trilith.model.model import Model
@@ -101,7 +101,7 @@ class Predictor:
         self._clock = clock
         self._idle: list[tuple[Pipeline, LookupBuilder]] = []
         self._table = next(iter(spec.tables), "")
-        # Whether features that all candidates share can stay unexpanded (model.candidates).
+        # Whether features that all candidates share can stay unexpanded (model.features.candidates).
         self._is_flat = len(spec.tables) == 1 and not any(one.is_remembered for one in spec.given)
         self.depends_on_slate = spec.statistics is not None and spec.statistics.depend_on_slate
         keys = {name for one in spec.enrichers for name in one.key_features}

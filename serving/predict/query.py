@@ -8,17 +8,17 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 import pyarrow as pa
 
-from trilith.model.arrow import lists_of
-from trilith.model.canonical import text_of
+from trilith.model.columns.arrow import lists_of
+from trilith.model.columns.canonical import text_of
+from trilith.model.columns.time_units import is_wrong_unit, wrong_unit_message
 from trilith.model.features.history import History
-from trilith.model.time_units import is_wrong_unit, wrong_unit_message
 from trilith.serving.errors import BadRequestError, FeatureValueError
 from trilith.serving.predict.inputs import column_of, input_fields, list_column
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping, Sequence
 
-    from trilith.model.arrow import Column
+    from trilith.model.columns.arrow import Column
     from trilith.model.features import FeatureSpec
     from trilith.serving import predict_pb2 as pb
     from trilith.serving.predict.inputs import InputField

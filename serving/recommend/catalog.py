@@ -10,8 +10,8 @@ from typing import TYPE_CHECKING, NamedTuple
 
 import numpy as np
 
-from trilith.ps.initializers import Initializer
 from trilith.ps.optimizers import Sgd
+from trilith.ps.optimizers.initializers import Initializer
 from trilith.ps.table.spec import TableSpec
 from trilith.serving.kernels.search import TILE, best_products
 from trilith.serving.recommend.factors import NO_VALUE

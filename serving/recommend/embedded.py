@@ -11,13 +11,13 @@ from typing import TYPE_CHECKING
 import numpy as np
 import pyarrow as pa
 
-from trilith.model.assemble import select
+from trilith.model.assembly.assemble import select
 from trilith.model.batch import FidColumn
 from trilith.model.features.history import History
 from trilith.model.fids import slot_prefix
-from trilith.model.platt import log_odds
 from trilith.model.recommender.exposure import OUTCOMES, Exposure, Outcomes, arrival_count
-from trilith.model.retrieval_logs import HadItems
+from trilith.model.recommender.retrieval_logs import HadItems
+from trilith.model.stages.platt import log_odds
 from trilith.ps.state.names import decoded_names
 from trilith.serving.errors import BadRequestError
 from trilith.serving.exploration.policies import BEST_FIRST
@@ -48,7 +48,7 @@ if TYPE_CHECKING:
     from trilith.base.arrays import F32, F64, I64, U64, Bool
     from trilith.model.batch import Batch
     from trilith.model.features import FeatureSpec
-    from trilith.model.retrieval_logs import DrawnShares
+    from trilith.model.recommender.retrieval_logs import DrawnShares
     from trilith.serving.config import RecommendSettings
     from trilith.serving.exploration.policies import Policy
     from trilith.serving.predict.predictor import Predictor

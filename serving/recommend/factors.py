@@ -13,17 +13,17 @@ from typing import TYPE_CHECKING, NamedTuple, Protocol
 
 import numpy as np
 
-from trilith.model.assemble import select
+from trilith.model.assembly.assemble import select
 from trilith.model.batch import Batch, FidColumn, Lookup
 from trilith.model.features import Cross, FidFeature
 from trilith.model.features.attributes import Attributes
 from trilith.model.features.entries import identities
+from trilith.model.features.lookup import LookupBuilder
 from trilith.model.fids import MISSING_IDENTITY, missing_fid, slot_prefix
-from trilith.model.lookup import LookupBuilder
 from trilith.model.models.derived import projection_of
 from trilith.model.pipeline import Pipeline
-from trilith.model.platt import SCALING
-from trilith.model.retrieval_logs import DrawnShares
+from trilith.model.recommender.retrieval_logs import DrawnShares
+from trilith.model.stages.platt import SCALING
 
 if TYPE_CHECKING:
     from collections.abc import Mapping

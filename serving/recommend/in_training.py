@@ -7,12 +7,12 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from trilith.model.assemble import select
+from trilith.model.assembly.assemble import select
 from trilith.model.batch import Batch, FidColumn
 from trilith.model.features import Cross
 from trilith.model.features.history import History
 from trilith.model.fids import missing_fid, slot_prefix
-from trilith.model.retrieval_logs import HadItems
+from trilith.model.recommender.retrieval_logs import HadItems
 from trilith.serving.predict.predictor import Predictor
 from trilith.serving.recommend.embedded import shortlist_size
 from trilith.serving.recommend.factors import Factoriser
@@ -30,7 +30,7 @@ if TYPE_CHECKING:
     from trilith.model.features import FeatureSpec
     from trilith.model.model import Model
     from trilith.ps.client import RoutingClient
-    from trilith.ps.shard_spec import ShardSpec
+    from trilith.ps.shard.spec import ShardSpec
     from trilith.serving.config import RecommendSettings
 
 # The most examples that the model computes at once.

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple, cast
 
 import numpy as np
 
-from trilith.model.canonical import text_of
+from trilith.model.columns.canonical import text_of
 from trilith.model.features.exact_numbers import LEAST_ROUNDED, MOST_ROUNDED
 from trilith.serving import predict_pb2 as pb
 from trilith.serving.errors import BadRequestError, FeatureValueError

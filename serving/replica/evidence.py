@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 import numpy as np
 
 from trilith.base.errors import SpecError
-from trilith.ps.initializers import Initializer
+from trilith.ps.optimizers.initializers import Initializer
 
 if TYPE_CHECKING:
     from collections.abc import Mapping

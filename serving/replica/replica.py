@@ -8,7 +8,7 @@ from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
 from trilith.ps.block.log import payload_bytes
-from trilith.ps.dense_slices import join_on_read
+from trilith.ps.dense.slices import join_on_read
 from trilith.serving.errors import NotReadyError
 from trilith.serving.replica.freshness import (
     ModelVersion,

@@ -18,9 +18,9 @@ if TYPE_CHECKING:
     from trilith.ps.block.block import Block, Cursor
     from trilith.ps.net.feed import Connect
     from trilith.ps.net.feed_store import StoredBlocks
+    from trilith.ps.net.routing_table import RoutingTable
     from trilith.ps.net.selection import Selection
-    from trilith.ps.routing_table import RoutingTable
-    from trilith.ps.shard_spec import ShardSpec
+    from trilith.ps.shard.spec import ShardSpec
     from trilith.serving.replica.replica import Replica
     from trilith.serving.replica.shard_set import ShardSet
 

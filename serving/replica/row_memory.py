@@ -10,9 +10,9 @@ from typing import TYPE_CHECKING, Self
 
 import numpy as np
 
+from trilith.base.arrays import for_kernel
 from trilith.base.errors import SpecError
 from trilith.base.system import discard_pages, has_memory_files, memory_file, prefer_huge_pages
-from trilith.ps.table.arrays import for_kernel
 from trilith.ps.table.memory import reserve
 from trilith.serving.kernels.layout import HEADER_WORDS, PLACES, RowArrays
 

@@ -9,10 +9,11 @@ from typing import TYPE_CHECKING, Any, Protocol
 
 import numpy as np
 
+from trilith.base.arrays import for_kernel
 from trilith.base.errors import TableFullError
 from trilith.base.jit.decorators import BRIEF
 from trilith.ps.admission import AdmissionFilter
-from trilith.ps.table.arrays import as_fids, for_kernel
+from trilith.ps.table.arrays import as_fids
 from trilith.ps.table.memory import reserved_rows
 from trilith.ps.table.policies import slot_policies
 from trilith.serving.kernels import layout, reading, row_values, search, writing
@@ -24,7 +25,7 @@ if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
     from trilith.base.arrays import F32, U32, U64
-    from trilith.ps.shard_spec import ShardSpec
+    from trilith.ps.shard.spec import ShardSpec
     from trilith.ps.table.spec import TableSpec
 
 # last_seen_s is an unsigned 32-bit number of seconds.

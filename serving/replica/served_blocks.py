@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from trilith.base.clock import Clock
     from trilith.model.model import Model
     from trilith.ps.block.block import Block
-    from trilith.ps.shard_spec import ShardSpec
+    from trilith.ps.shard.spec import ShardSpec
     from trilith.ps.store.rows import BucketRange
 
 

@@ -9,7 +9,7 @@ import numpy as np
 
 from trilith.base.allocator import trim_heap
 from trilith.base.errors import BlockGapError, ForeignBlockError, UnknownTableError
-from trilith.ps.buckets import bucket_of, even_shard_map
+from trilith.ps.shard.buckets import bucket_of, even_shard_map
 from trilith.ps.store.rows import bucket_ranges
 from trilith.serving.errors import NotReadyError
 from trilith.serving.replica.freshness import ShardVersion

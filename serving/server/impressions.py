@@ -21,9 +21,9 @@ import xxhash
 from trilith.base.clock import SystemClock
 from trilith.base.errors import PortableError
 from trilith.base.stopwatch import Stopwatch
-from trilith.model.arrow import take
-from trilith.model.packed import members_of, pack
-from trilith.model.slates import LEAST_MEAN_SIZE
+from trilith.model.columns.arrow import take
+from trilith.model.columns.packed import members_of, pack
+from trilith.model.features.slates import LEAST_MEAN_SIZE
 from trilith.serving.errors import TooLateError
 from trilith.serving.predict.cells import WireRequest, columns_of
 from trilith.serving.predict.query import Query
@@ -36,7 +36,7 @@ if TYPE_CHECKING:
 
     from trilith.base.arrays import I64
     from trilith.base.clock import Clock
-    from trilith.model.arrow import Column
+    from trilith.model.columns.arrow import Column
     from trilith.serving.config import ImpressionSettings
     from trilith.serving.prediction import Prediction
     from trilith.serving.server.caller import Caller

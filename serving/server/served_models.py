@@ -11,7 +11,7 @@ if TYPE_CHECKING:
     from trilith.model.features import FeatureSpec
     from trilith.model.model import Model
     from trilith.ps.block.block import Cursor
-    from trilith.ps.shard_spec import ShardSpec
+    from trilith.ps.shard.spec import ShardSpec
 
 
 @dataclass(frozen=True, slots=True)

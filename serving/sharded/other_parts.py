@@ -9,8 +9,8 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from trilith.ps.buckets import even_shard_map
 from trilith.ps.client import route_of
+from trilith.ps.shard.buckets import even_shard_map
 from trilith.serving.errors import (
     BusyError,
     PartAwayError,

@@ -15,7 +15,7 @@ from trilith.job.errors import JobFileError
 from trilith.job.opening.source import NoSource
 from trilith.job.planner import resolve
 from trilith.model.bandit.regression import HEAD_PRIORS, WEIGHT_PRIORS
-from trilith.model.lookup import LookupBuilder
+from trilith.model.features.lookup import LookupBuilder
 from trilith.serving.predict.query import Query
 
 pytestmark = [pytest.mark.system, pytest.mark.quick]

@@ -8,7 +8,7 @@ import pytest
 
 import trilith
 from trilith.cluster.verdict import judge
-from trilith.model.floor import FLOOR
+from trilith.model.stages.floor import FLOOR
 from trilith.ps.optimizers.kernels.floor import PREDICTION, SLOPE, run_floor
 from trilith.worker.metrics.heads import metrics_by_label
 

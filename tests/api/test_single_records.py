@@ -12,10 +12,10 @@ import trilith
 from tests.api.clicks import BEGIN_S, IDS, SETTINGS, clicks, model_of
 from trilith.api.inline.plain_records import PlainRecords
 from trilith.ingest.events_service.python_records import values_column
+from trilith.model.columns.missing import USUAL
+from trilith.model.columns.times import plain_time_us, times_of
+from trilith.model.columns.values import identifiers
 from trilith.model.fids import column_fids, identity_of
-from trilith.model.missing import USUAL
-from trilith.model.times import plain_time_us, times_of
-from trilith.model.values import identifiers
 
 pytestmark = [pytest.mark.system, pytest.mark.quick]
 

@@ -14,7 +14,7 @@ import trilith
 from trilith.base.errors import NonFiniteWeightsError
 from trilith.cli.app import app
 from trilith.job.recipe import examples as resolve_examples
-from trilith.ps.shard import Shard
+from trilith.ps.shard.shard import Shard
 from trilith.serving.errors import ServingError
 
 pytestmark = pytest.mark.system

@@ -19,7 +19,7 @@ class Cycle:
 
 cycle = Cycle()
 alive = weakref.ref(cycle)
-from trilith.model.computed import imported
+from trilith.model.columns.computed import imported
 imported("logging_user:note", pathlib.Path(sys.argv[1]))("kept")
 del cycle
 gc.collect()

@@ -13,7 +13,7 @@ from typer.testing import CliRunner
 from tests.e2e.shop import FIRST_S, described, query, records, stored, train
 from trilith.base.clock import SystemClock
 from trilith.cli.admin.app import app
-from trilith.model.packed import unpacked
+from trilith.model.columns.packed import unpacked
 
 STRANGERS = [
     {"user": "nobody", **described(9_999), "tags": "z| a", "age": 1e6},

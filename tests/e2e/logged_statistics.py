@@ -7,7 +7,7 @@ import pyarrow.compute as pc
 from tests.ingest.log.logs import writer
 from trilith.ingest.log.writer import LogSettings
 from trilith.ingest.sources.synthetic import ClickStreamSpec, SyntheticClicks
-from trilith.model.packed import pack, packed_name
+from trilith.model.columns.packed import pack, packed_name
 
 
 def write_logged(folder, names, records, partitions, *, packed):

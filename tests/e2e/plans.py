@@ -9,8 +9,8 @@ from trilith.ingest.sources.synthetic import ClickStreamSpec, SyntheticClicks
 from trilith.job.plan import Plan
 from trilith.job.schema.operator_sections import AdminSection
 from trilith.job.schema.train_section import TrainSection
-from trilith.model.assemble import ExampleSpec
-from trilith.model.event_time import EventTimeSpec
+from trilith.model.assembly.assemble import ExampleSpec
+from trilith.model.assembly.event_time import EventTimeSpec
 from trilith.model.features import (
     Bucketised,
     Categorical,
@@ -19,14 +19,14 @@ from trilith.model.features import (
     MultiValued,
     Numeric,
 )
-from trilith.model.labels import LabelSpec
+from trilith.model.labeling.labels import LabelSpec
 from trilith.model.models.registry import build_model
 from trilith.ps.admission import AdmitAll
-from trilith.ps.buckets import specs_by_shard
-from trilith.ps.dense import DenseSpec
-from trilith.ps.initializers import Initializer
+from trilith.ps.dense.spec import DenseSpec
 from trilith.ps.optimizers import AdaGrad, FtrlProximal, Optimizer, Sgd
-from trilith.ps.shard import ShardSpec
+from trilith.ps.optimizers.initializers import Initializer
+from trilith.ps.shard.buckets import specs_by_shard
+from trilith.ps.shard.shard import ShardSpec
 from trilith.ps.store.settings import StoreSection
 from trilith.ps.table import SlotPolicy, TableSpec
 from trilith.serving.config import ServingConfig

@@ -15,7 +15,7 @@ from trilith.ingest.sources.synthetic import ClickStreamSpec, SyntheticClicks
 from trilith.job import parse_job
 from trilith.job.errors import JobFileError
 from trilith.job.planner import resolve
-from trilith.model.platt import SCALING
+from trilith.model.stages.platt import SCALING
 from trilith.serving.predict.query import Query
 from trilith.tools.stored_model import load_stored_model
 

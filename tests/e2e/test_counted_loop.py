@@ -21,7 +21,7 @@ from trilith.ingest.events_service.client import EventsClient
 from trilith.ingest.sources.log_source import LogSource
 from trilith.job import load_job
 from trilith.job.planner import resolve
-from trilith.model.assemble import concatenated, select
+from trilith.model.assembly.assemble import concatenated, select
 from trilith.model.fids import fid
 from trilith.serving.client import PredictClient
 from trilith.serving.predict.predictor import Predictor

@@ -14,7 +14,7 @@ from trilith.ps.block.block import Block, Cursor
 from trilith.ps.block.merge import merge_blocks
 from trilith.ps.messages import Push, RowGradients
 from trilith.ps.optimizers import AdaGrad
-from trilith.ps.shard import Shard, ShardSpec
+from trilith.ps.shard.shard import Shard, ShardSpec
 from trilith.ps.store.block_file import write_block
 from trilith.ps.store.compaction import compact
 from trilith.ps.store.description import describe

@@ -19,8 +19,8 @@ from trilith.job import load_job
 from trilith.job.planner import resolve
 from trilith.model.features.pair_counts import PairCounts
 from trilith.model.pipeline import Pipeline
-from trilith.model.stacking import StackingStage
-from trilith.ps.shard import Shard
+from trilith.model.stages.stacking import StackingStage
+from trilith.ps.shard.shard import Shard
 
 pytestmark = [pytest.mark.system, pytest.mark.filterwarnings("ignore::UserWarning")]
 

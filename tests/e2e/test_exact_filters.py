@@ -12,10 +12,10 @@ import pytest
 from tests.e2e.shop import FIRST_S, ITEM, USER, shop_job, train
 from tests.e2e.test_recommend import SERVE, kept
 from trilith import Between, Not
+from trilith.model.columns.missing import USUAL_MISSING
 from trilith.model.features import Numeric
 from trilith.model.features.exact_numbers import exact_numbers
 from trilith.model.features.rows import InputRows
-from trilith.model.missing import USUAL_MISSING
 from trilith.serving.server.http_api import _recommend_message
 from trilith.serving.server.json_messages import RecommendRequest
 

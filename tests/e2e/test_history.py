@@ -32,7 +32,7 @@ from trilith.job.opening.runtime import ProcessCounts
 from trilith.job.opening.source import NoSource
 from trilith.job.opening.stream import open_stream
 from trilith.job.planner import resolve
-from trilith.model.event_time import EventTimeSpec
+from trilith.model.assembly.event_time import EventTimeSpec
 from trilith.ps.stream import stage_at, stage_of, staged_name, title_of
 from trilith.serving.replica.freshness import ShardVersion
 

@@ -23,7 +23,7 @@ from trilith.job.errors import JobFileError
 from trilith.job.opening.stream import open_stream
 from trilith.job.planner import resolve
 from trilith.job.warmup import warm_up
-from trilith.ps.alignment import Window
+from trilith.ps.shard.alignment import Window
 from trilith.tools.report.outcome import outcome
 from trilith.worker.enrichment import EnrichingLearner
 from trilith.worker.stream.batching import Growth

@@ -28,7 +28,7 @@ from trilith.job import load_job
 from trilith.job.errors import JobFileError
 from trilith.job.planner import resolve
 from trilith.model.models.torch_onnx import Runtime
-from trilith.ps.dense import DenseStore
+from trilith.ps.dense.store import DenseStore
 from trilith.serving.client import PredictClient
 
 pytestmark = pytest.mark.skipif(

@@ -28,9 +28,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
 PASSED = Path(__file__).parent / "ray_up" / "passed.txt"
-PACKAGES = [
-    path.name for path in PACKAGE_ROOT.iterdir() if path.is_symlink() and path.name != "proto"
-]
+PACKAGES = [path.parent for path in PACKAGE_ROOT.glob("*/__init__.py")]
 RECORDS = 20_000
 JOB: dict[str, Any] = {
     "job": "small",
@@ -68,9 +66,9 @@ def tried() -> str:
         settings["project"],
         settings["tool"]["setuptools"],
         sorted(
-            str(file.relative_to(ROOT))
-            for name in PACKAGES
-            for file in (ROOT / name).rglob("assets/*")
+            str(file.relative_to(PACKAGE_ROOT))
+            for package in PACKAGES
+            for file in package.rglob("assets/*")
         ),
     ]
     digest = blake2b(json.dumps([packed, version("ray")]).encode(), digest_size=16)

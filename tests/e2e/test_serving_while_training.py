@@ -15,7 +15,7 @@ from tests.e2e.plans import FEATURES, Job, plan_of
 from trilith.base.clock import ManualClock, SystemClock
 from trilith.cluster.fleet.local.run import LocalRun
 from trilith.model.batch import Batch, Inputs
-from trilith.model.lookup import LookupBuilder
+from trilith.model.features.lookup import LookupBuilder
 from trilith.model.loss import sigmoid
 from trilith.ps.admission import AdmitAfter
 from trilith.ps.client import RoutingClient

@@ -27,8 +27,8 @@ from trilith.base.clock import SystemClock
 from trilith.cluster.fleet.local.run import LocalRun
 from trilith.job import load_job
 from trilith.job.planner import resolve
-from trilith.ps import dense_slices
-from trilith.ps.dense_slices import slice_of
+from trilith.ps.dense import slices as dense_slices
+from trilith.ps.dense.slices import slice_of
 from trilith.ps.store.catalog import CheckpointCatalog
 from trilith.ps.store.checkpoint_reader import CheckpointReader
 from trilith.ps.store.opening import open_location

@@ -11,7 +11,7 @@ from tests.e2e.shop import FEATURES, ITEM, USER, records, shop_job, train
 from trilith.job import parse_job
 from trilith.job.plan import TrainedModel
 from trilith.job.planner import resolve
-from trilith.model.stacking import STACKING
+from trilith.model.stages.stacking import STACKING
 from trilith.ps.store.description import describe
 
 pytestmark = pytest.mark.system

@@ -22,8 +22,8 @@ from trilith.job.plan import TrainedModel
 from trilith.job.planner import resolve
 from trilith.model.model import DenseShape
 from trilith.model.pipeline import STAGES
-from trilith.model.stage import InputStage, OutputStage
-from trilith.model.tiers import BASE, number_of
+from trilith.model.stages.stage import InputStage, OutputStage
+from trilith.model.stages.tiers import BASE, number_of
 from trilith.ps.optimizers import RunningMean
 from trilith.ps.store.description import describe
 from trilith.serving.predict.fast_path import FastPathReader

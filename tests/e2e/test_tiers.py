@@ -23,7 +23,7 @@ from trilith.job.opening.followed_model import followed_model
 from trilith.job.plan import with_options
 from trilith.job.planner import resolve
 from trilith.model.loss import sigmoid
-from trilith.model.tiers import BASE, number_of
+from trilith.model.stages.tiers import BASE, number_of
 from trilith.ps.store.serving_record import ModelSource
 from trilith.serving.client import PredictClient
 from trilith.tools.stored_model import load_stored_model

@@ -15,7 +15,8 @@ from trilith.cluster.fleet.local.run import LocalRun
 from trilith.job import parse_job
 from trilith.job.errors import JobFileError
 from trilith.job.planner import resolve
-from trilith.ps.dense import DenseSpec, DenseStore
+from trilith.ps.dense.spec import DenseSpec
+from trilith.ps.dense.store import DenseStore
 from trilith.ps.optimizers import OPTIMIZERS
 from trilith.ps.optimizers.initial_state import initial_state
 from trilith.ps.store.catalog import CheckpointCatalog

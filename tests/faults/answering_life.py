@@ -20,8 +20,8 @@ from trilith.base.clock import SystemClock
 from trilith.model.features import Categorical, FeatureSpec
 from trilith.model.models import build_model
 from trilith.ps.block.block import Block, DenseDelta, TableDelta
-from trilith.ps.initializers import Initializer
 from trilith.ps.optimizers import Sgd
+from trilith.ps.optimizers.initializers import Initializer
 from trilith.ps.table.spec import TableSpec
 from trilith.serving.config import ServingConfig
 from trilith.serving.multiprocess.early_fork import fork_early

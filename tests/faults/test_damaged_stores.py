@@ -31,7 +31,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
     from pathlib import Path
 
-    from trilith.ps.shard import ShardSpec
+    from trilith.ps.shard.shard import ShardSpec
     from trilith.ps.store.location import Location
 
 pytestmark = pytest.mark.system

@@ -23,8 +23,8 @@ from tests.ps.net.served import TOKEN, ticketed
 from tests.seeds import seed_of
 from trilith.base.errors import CorruptMessageError, ShardFaultError
 from trilith.base.rpc.metadata import credentials
-from trilith.ps.grpc_errors import error_of
 from trilith.ps.net.channel import Channel
+from trilith.ps.net.grpc_errors import error_of
 from trilith.ps.net.wire import Message, MessageKind
 
 if TYPE_CHECKING:

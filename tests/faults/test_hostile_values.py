@@ -15,18 +15,18 @@ import pyarrow as pa
 import pytest
 
 from trilith.ingest.stream.events import EventChunk, reject_rows
-from trilith.model.arrow import Lists
-from trilith.model.assemble import ExampleSpec
-from trilith.model.event_time import EventTimeSpec, OffsetClock
+from trilith.model.assembly.assemble import ExampleSpec
+from trilith.model.assembly.event_time import EventTimeSpec, OffsetClock
+from trilith.model.columns.arrow import Lists
+from trilith.model.columns.values import unified
 from trilith.model.features import Bucketised, Categorical, FeatureSpec, MultiValued, Numeric
 from trilith.model.features.rows import InputRows
-from trilith.model.labels import LabelSpec
-from trilith.model.values import unified
+from trilith.model.labeling.labels import LabelSpec
 from trilith.ps.stream import Span
 from trilith.worker.metrics.groups import encode
 
 if TYPE_CHECKING:
-    from trilith.model.arrow import Column
+    from trilith.model.columns.arrow import Column
 
 ROUNDS = 100 if "TRILITH_FAULTS" in os.environ else 3
 ROWS = 200 if "TRILITH_FAULTS" in os.environ else 50

@@ -16,7 +16,7 @@ from tests.faults.killing import begin, read_outcome
 from trilith.base.clock import SystemClock
 from trilith.cluster.fleet.local.run import LocalRun
 from trilith.model.pipeline import Pipeline
-from trilith.model.tiers import BASE
+from trilith.model.stages.tiers import BASE
 
 if TYPE_CHECKING:
     from pathlib import Path

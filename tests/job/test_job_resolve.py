@@ -19,7 +19,8 @@ from trilith.job.opening.source import NoSource
 from trilith.job.planner import resolve
 from trilith.job.schema.document import parse_document
 from trilith.job.schema.features import section_of
-from trilith.model.event_time import EventTimeSpec, OffsetClock
+from trilith.model.assembly.event_time import EventTimeSpec, OffsetClock
+from trilith.model.columns.missing import USUAL_MISSING, MissingTexts
 from trilith.model.features import (
     KINDS,
     Bucketised,
@@ -28,10 +29,9 @@ from trilith.model.features import (
     MultiValued,
     Numeric,
 )
-from trilith.model.missing import USUAL_MISSING, MissingTexts
 from trilith.ps.admission import AdmitAfter, AdmitAll
-from trilith.ps.buckets import dense_owner, even_shard_map
 from trilith.ps.optimizers import GAINS, AdaGrad, Kalman, RowwiseAdaGrad
+from trilith.ps.shard.buckets import dense_owner, even_shard_map
 from trilith.ps.stream import title_of
 
 if TYPE_CHECKING:

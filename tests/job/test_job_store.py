@@ -23,12 +23,12 @@ from trilith.job.opening.source import NoSource
 from trilith.job.plan import spread
 from trilith.job.planner import resolve
 from trilith.job.schema.operator_sections import AdminSection
-from trilith.ps.buckets import even_shard_map
+from trilith.ps.shard.buckets import even_shard_map
 from trilith.ps.store.settings import CompactSection, KeepSection, StoreSection
 
 if TYPE_CHECKING:
     from trilith.job.plan import Plan
-    from trilith.ps.shard import ShardSpec
+    from trilith.ps.shard.shard import ShardSpec
 
 EXAMPLES = Path(__file__).parents[2] / "examples"
 

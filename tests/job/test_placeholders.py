@@ -10,9 +10,9 @@ import pytest
 
 from tests.e2e.shop import BEFORE, ITEM, USER, query, records, shop_job, stored, train
 from trilith.base.clock import SystemClock
+from trilith.model.columns.missing import USUAL_MISSING
+from trilith.model.features.slates import slate_keys
 from trilith.model.fids import fid
-from trilith.model.missing import USUAL_MISSING
-from trilith.model.slates import slate_keys
 
 PLACEHOLDERS = ["undefined", "(not set)", "[object Object]", str(UUID(int=0))]
 

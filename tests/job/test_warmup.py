@@ -16,7 +16,7 @@ from trilith.job.warmup import ProcessRole, warm_up
 from trilith.model.features import Histories
 from trilith.model.features.statistics import Statistics
 from trilith.model.models import mlp
-from trilith.ps import joint_shards, working_copy
+from trilith.ps.per_example import joint_shards, working_copy
 from trilith.serving.server.handlers import ModelHandlers
 
 if TYPE_CHECKING:

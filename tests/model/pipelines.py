@@ -2,7 +2,7 @@
 
 from trilith.model.loss import LOGISTIC
 from trilith.model.pipeline import Pipeline
-from trilith.model.stage import PipelineSpec
+from trilith.model.stages.stage import PipelineSpec
 
 
 def pipeline_of(core, layout, initial_bias=None, loss=LOGISTIC, shift=0.0, **options):

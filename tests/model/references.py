@@ -10,7 +10,7 @@ import numpy as np
 import numpy.typing as npt
 
 from trilith.model.batch import Batch, FidColumn, Inputs
-from trilith.model.lookup import LookupBuilder
+from trilith.model.features.lookup import LookupBuilder
 
 if TYPE_CHECKING:
     from trilith.base.arrays import F64

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 import pyarrow as pa
 import pytest
 
-from trilith.model.arrow import castable, filled_words, text_buffers
+from trilith.model.columns.arrow import castable, filled_words, text_buffers
 
 if TYPE_CHECKING:
     import numpy as np

@@ -9,14 +9,14 @@ import numpy as np
 import pyarrow as pa
 import pytest
 
-from trilith.model.assemble import BadRow, ExampleSpec, select
+from trilith.model.assembly.assemble import BadRow, ExampleSpec, select
+from trilith.model.assembly.event_time import EventTimeSpec, OffsetClock
 from trilith.model.errors import FeatureError
-from trilith.model.event_time import EventTimeSpec, OffsetClock
 from trilith.model.features import Categorical, FeatureSpec, MultiValued, Numeric
 from trilith.model.features.rows import InputRows
-from trilith.model.labels import LabelSpec
+from trilith.model.labeling.labels import LabelSpec
+from trilith.model.labeling.sample_weights import WeightSpec
 from trilith.model.loss import LOSSES
-from trilith.model.sample_weights import WeightSpec
 from trilith.ps.stream import Span
 
 HOUR_2014_10_21_00 = 1_413_849_600_000_000

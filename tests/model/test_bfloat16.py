@@ -21,7 +21,7 @@ from trilith.model.models.kernels.bfloat16 import BLOCK
 from trilith.model.models.kernels.pair_tile import tile_function
 from trilith.model.pipeline import Pipeline
 from trilith.model.products import FLOAT32
-from trilith.model.stage import PipelineSpec
+from trilith.model.stages.stage import PipelineSpec
 
 AVX512 = {"avx512f", "avx512bw", "avx512bf16"}
 TINY = np.finfo(np.float32).tiny

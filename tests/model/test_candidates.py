@@ -8,8 +8,8 @@ import numpy as np
 import pytest
 
 from tests.model.pipelines import pipeline_of
-from trilith.model.candidates import Candidates
 from trilith.model.features import Categorical, FeatureSpec, Numeric
+from trilith.model.features.candidates import Candidates
 from trilith.model.models import build_model
 from trilith.model.pipeline import Pipeline
 

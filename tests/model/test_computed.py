@@ -11,11 +11,11 @@ import numpy as np
 import pyarrow as pa
 import pytest
 
-from trilith.model.computed import ComputedColumn, nondeterministic_columns, with_computed
+from trilith.model.columns.computed import ComputedColumn, nondeterministic_columns, with_computed
 from trilith.model.features import Categorical, FeatureSpec, Numeric
 
 if TYPE_CHECKING:
-    from trilith.model.computed import Kind
+    from trilith.model.columns.computed import Kind
 
 AT = datetime(2026, 3, 2, 8, 30, tzinfo=UTC)
 AT_S = AT.timestamp()

@@ -11,8 +11,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from trilith.model.assembly.explode import ExplodeSpec
 from trilith.model.errors import FeatureError
-from trilith.model.explode import ExplodeSpec
 
 SPEC = ExplodeSpec(
     {"item": "shown", "price": "prices"},

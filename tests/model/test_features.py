@@ -9,7 +9,8 @@ import numpy as np
 import pyarrow as pa
 import pytest
 
-from trilith.model.computed import ComputedColumn, with_computed
+from trilith.model.columns.computed import ComputedColumn, with_computed
+from trilith.model.columns.missing import MissingTexts
 from trilith.model.errors import FeatureError
 from trilith.model.features import (
     Bucketised,
@@ -24,7 +25,6 @@ from trilith.model.features import (
     Numeric,
 )
 from trilith.model.fids import fid
-from trilith.model.missing import MissingTexts
 
 if TYPE_CHECKING:
     from trilith.model.features.numeric import Transform

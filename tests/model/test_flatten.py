@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 
 from trilith.model.batch import Batch, FidColumn
 from trilith.model.features import FidField
-from trilith.model.flatten import flatten
+from trilith.model.features.flatten import flatten
 
 POOLINGS = [None, "sum", "mean"]
 

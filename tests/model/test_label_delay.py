@@ -6,9 +6,9 @@ import numpy as np
 import pyarrow as pa
 import pytest
 
-from trilith.model.event_time import EventTimeSpec
-from trilith.model.label_delay import LabelDelay
-from trilith.model.missing import MissingTexts
+from trilith.model.assembly.event_time import EventTimeSpec
+from trilith.model.assembly.label_delay import LabelDelay
+from trilith.model.columns.missing import MissingTexts
 
 
 def us(text):

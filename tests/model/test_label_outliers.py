@@ -4,7 +4,7 @@ import numpy as np
 import pytest
 
 from trilith.model.batch import Batch
-from trilith.model.label_outliers import (
+from trilith.model.labeling.outliers import (
     LabelExtremes,
     extremes_name,
     extremes_shapes,

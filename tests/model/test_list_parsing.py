@@ -11,9 +11,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from trilith.model.explode import ExplodeSpec
+from trilith.model.assembly.explode import ExplodeSpec
+from trilith.model.columns.list_parsing import listed
 from trilith.model.features import FeatureSpec, MultiValued
-from trilith.model.list_parsing import listed
 
 if TYPE_CHECKING:
     from trilith.model.features.spec import Extracted

@@ -5,8 +5,8 @@ from __future__ import annotations
 import pyarrow as pa
 import pytest
 
-from trilith.model.formatted_numbers import is_ambiguous_number, number_written
-from trilith.model.list_parsing import parts_of
+from trilith.model.columns.formatted_numbers import is_ambiguous_number, number_written
+from trilith.model.columns.list_parsing import parts_of
 
 LONG = 300_000
 

@@ -5,11 +5,11 @@ from __future__ import annotations
 import numpy as np
 import pyarrow as pa
 
-from trilith.model.canonical import canonical_text
+from trilith.model.columns.canonical import canonical_text
+from trilith.model.columns.missing import USUAL_MISSING
 from trilith.model.features import Categorical, MultiValued
+from trilith.model.features.id_names import id_texts
 from trilith.model.fids import fid
-from trilith.model.missing import USUAL_MISSING
-from trilith.model.names import id_texts
 
 SPELLINGS = [
     "12",

@@ -13,9 +13,10 @@ from tests.model.pipelines import pipeline_of
 from trilith.model.batch import Batch, Inputs
 from trilith.model.features import FeatureLayout
 from trilith.model.models import build_model
-from trilith.model.normalised import QUANTILES, Normaliser
-from trilith.model.stage import PipelineSpec
-from trilith.ps.dense import DenseSpec, DenseStore
+from trilith.model.stages.normalized import QUANTILES, Normaliser
+from trilith.model.stages.stage import PipelineSpec
+from trilith.ps.dense.spec import DenseSpec
+from trilith.ps.dense.store import DenseStore
 from trilith.ps.optimizers import BASE_RATE, AdaGrad
 
 if TYPE_CHECKING:

@@ -6,10 +6,10 @@ import pytest
 
 from trilith.ingest.arrow import concatenated
 from trilith.ingest.sources.stored_columns import Selection, column_names
+from trilith.model.columns.packed import members_of, pack, packed_name, unpack, unpacked
 from trilith.model.features import Categorical, FeatureSpec
 from trilith.model.features.statistic import CounterKey, Statistic
 from trilith.model.features.statistics import Statistics
-from trilith.model.packed import members_of, pack, packed_name, unpack, unpacked
 
 KEY = CounterKey(("item",))
 A, B, C = (Statistic(KEY, "count", "view", window_s) for window_s in (60, 600, 3_600))

@@ -10,15 +10,16 @@ import pytest
 from tests.model.pipelines import pipeline_of
 from trilith.model.batch import Batch, FidColumn, Inputs
 from trilith.model.calibration import NegativeSampling
-from trilith.model.candidates import Candidates
 from trilith.model.features import Categorical, FeatureSpec
-from trilith.model.lookup import LookupBuilder
+from trilith.model.features.candidates import Candidates
+from trilith.model.features.lookup import LookupBuilder
 from trilith.model.loss import sigmoid
 from trilith.model.models.registry import build_model
-from trilith.model.platt import SCALING, PlattScaling
+from trilith.model.stages.platt import SCALING, PlattScaling
 from trilith.ps.block.block import DenseDelta
-from trilith.ps.dense import DenseSpec, DenseStore
-from trilith.ps.shard_spec import ShardSpec
+from trilith.ps.dense.spec import DenseSpec
+from trilith.ps.dense.store import DenseStore
+from trilith.ps.shard.spec import ShardSpec
 from trilith.ps.store.compatibility import differences
 from trilith.ps.store.dense_fit import DenseFit, PartNames
 from trilith.ps.store.description import describe

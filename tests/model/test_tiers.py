@@ -11,8 +11,9 @@ from tests.model.cases import LAYOUTS, case
 from tests.model.pipelines import pipeline_of
 from trilith.model.explanation import explain
 from trilith.model.features import FeatureLayout
-from trilith.model.tiers import BASE, base_update, number_of
-from trilith.ps.dense import DenseSpec, DenseStore
+from trilith.model.stages.tiers import BASE, base_update, number_of
+from trilith.ps.dense.spec import DenseSpec
+from trilith.ps.dense.store import DenseStore
 from trilith.ps.optimizers import RunningMean
 
 if TYPE_CHECKING:

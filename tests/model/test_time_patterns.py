@@ -10,10 +10,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from trilith.model.assembly.event_time import EventTimeSpec
+from trilith.model.columns.time_patterns import TimePattern
 from trilith.model.errors import FeatureError
-from trilith.model.event_time import EventTimeSpec
 from trilith.model.features.rows import InputRows
-from trilith.model.time_patterns import TimePattern
 
 EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 DATES = [

@@ -12,11 +12,11 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from trilith.model.assembly.event_time import EventTimeSpec
+from trilith.model.columns.zones import zone_named
 from trilith.model.errors import FeatureError
-from trilith.model.event_time import EventTimeSpec
 from trilith.model.features import DayOfWeek, HourOfDay
 from trilith.model.features.rows import InputRows
-from trilith.model.zones import zone_named
 
 ZONES = [
     "Europe/Berlin",

@@ -17,7 +17,7 @@ from trilith.ingest.sources.memory import MemorySource
 from trilith.job.opening import stream as opening
 from trilith.job.opening.stream import open_stream
 from trilith.job.planner import resolve
-from trilith.model.assemble import concatenated
+from trilith.model.assembly.assemble import concatenated
 from trilith.worker.stream import counts as repeats
 
 pytestmark = pytest.mark.system

@@ -26,14 +26,14 @@ from trilith.ingest.sources.delimited import DelimitedReader
 from trilith.ingest.sources.file_source import FileSource
 from trilith.ingest.sources.files import find_files
 from trilith.ingest.sources.jsonl import JsonLinesReader
-from trilith.model.assemble import ExampleSpec
-from trilith.model.event_time import EventTimeSpec
+from trilith.model.assembly.assemble import ExampleSpec
+from trilith.model.assembly.event_time import EventTimeSpec
 from trilith.model.features import Categorical, FeatureSpec, Numeric
-from trilith.model.labels import LabelSpec
+from trilith.model.labeling.labels import LabelSpec
 from trilith.model.models.registry import build_model
-from trilith.ps.dense import DenseSpec
+from trilith.ps.dense.spec import DenseSpec
 from trilith.ps.optimizers import AdaGrad
-from trilith.ps.shard import Shard, ShardSpec
+from trilith.ps.shard.shard import Shard, ShardSpec
 from trilith.ps.table import TableSpec
 
 if TYPE_CHECKING:

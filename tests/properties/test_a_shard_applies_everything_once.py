@@ -12,7 +12,7 @@ from tests.ps.shards import make, make_push
 from trilith.ps.client import RoutingClient
 from trilith.ps.messages import Push, PushReceipt, RowGradients
 from trilith.ps.optimizers import Sgd
-from trilith.ps.shard import Shard, ShardSpec
+from trilith.ps.shard.shard import Shard, ShardSpec
 from trilith.ps.stream import Span
 from trilith.ps.table import TableSpec
 

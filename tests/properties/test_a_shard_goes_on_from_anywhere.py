@@ -20,7 +20,7 @@ from trilith.ps.server.rollback import Comparison
 from trilith.ps.table import SlotPolicy
 
 if TYPE_CHECKING:
-    from trilith.ps.shard import Shard
+    from trilith.ps.shard.shard import Shard
 
 seeds = st.integers(0, 2**32 - 1)
 steps = st.integers(1, 8)

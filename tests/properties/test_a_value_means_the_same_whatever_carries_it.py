@@ -17,11 +17,11 @@ import pyarrow.parquet as pq
 from hypothesis import given
 from hypothesis import strategies as st
 
-from trilith.model.event_time import EventTimeSpec
+from trilith.model.assembly.event_time import EventTimeSpec
+from trilith.model.columns.values import unified
 from trilith.model.features import Bucketised, Categorical, FeatureSpec, MultiValued, Numeric
 from trilith.model.features.rows import InputRows
-from trilith.model.labels import LabelSpec
-from trilith.model.values import unified
+from trilith.model.labeling.labels import LabelSpec
 from trilith.serving.predict.inputs import input_fields
 from trilith.serving.predict.query import QueryRules, read_query
 from trilith.serving.requests import named_request, packed_request
@@ -29,7 +29,7 @@ from trilith.serving.requests import named_request, packed_request
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
-    from trilith.model.arrow import Column
+    from trilith.model.columns.arrow import Column
 
     Carrier = Callable[[Sequence[Any]], Column]
 

@@ -15,7 +15,7 @@ from trilith.ingest.events_service.http_endpoints import _feedback_lines
 from trilith.ingest.events_service.payload import columns_of, read_records
 from trilith.ingest.events_service.python_records import plain_record
 from trilith.ingest.joiner.keys import keys_of
-from trilith.model.explode import ExplodeSpec
+from trilith.model.assembly.explode import ExplodeSpec
 from trilith.model.features import Categorical, FeatureSpec, MultiValued
 from trilith.model.fids import fid
 from trilith.serving.predict.cells import WireRequest

@@ -8,11 +8,11 @@ from hypothesis import strategies as st
 
 from trilith.ps.admission import AdmitAfter, AdmitWithProbability
 from trilith.ps.block.codec import decode_block, encode_block
-from trilith.ps.dense import DenseSpec
-from trilith.ps.initializers import Initializer
+from trilith.ps.dense.spec import DenseSpec
 from trilith.ps.messages import Push, RowGradients
 from trilith.ps.optimizers import AdaGrad, Adam
-from trilith.ps.shard import Shard, ShardSpec
+from trilith.ps.optimizers.initializers import Initializer
+from trilith.ps.shard.shard import Shard, ShardSpec
 from trilith.ps.stream import Span
 from trilith.ps.table import SlotPolicy, TableSpec
 

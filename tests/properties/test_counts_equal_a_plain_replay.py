@@ -20,7 +20,7 @@ from tests.worker.counted import (
 )
 from tests.worker.replay import AFTER_SLOT
 from trilith.base.errors import ShardUnavailableError
-from trilith.ps.shard import Shard
+from trilith.ps.shard.shard import Shard
 
 if TYPE_CHECKING:
     from typing import Any

@@ -19,7 +19,7 @@ from trilith.ingest.sources.file_source import FileSource
 from trilith.ingest.sources.files import find_files
 from trilith.ingest.sources.ordered import OrderedReader
 from trilith.ingest.sources.passes import SourcePass, name_in_pass, name_in_source, pass_of
-from trilith.model.event_time import EventTimeSpec
+from trilith.model.assembly.event_time import EventTimeSpec
 from trilith.ps.stream import Positions, oldest
 from trilith.worker.stream.reader import StreamReader
 

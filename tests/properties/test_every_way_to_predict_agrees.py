@@ -20,7 +20,7 @@ from tests.more import more
 from tests.seeds import seed_of
 from tests.web import Web
 from trilith.base.clock import SystemClock
-from trilith.model.packed import unpacked
+from trilith.model.columns.packed import unpacked
 from trilith.serving.client import PredictClient
 from trilith.serving.predict.query import QueryRules, read_query
 from trilith.serving.requests import named_request

@@ -10,10 +10,11 @@ from hypothesis import strategies as st
 
 from tests.ps.fids import fids_of, gradients
 from trilith.ps.admission import AdmitAfter
-from trilith.ps.dense import DenseSpec, DenseStore
-from trilith.ps.initializers import Initializer
+from trilith.ps.dense.spec import DenseSpec
+from trilith.ps.dense.store import DenseStore
 from trilith.ps.messages import ExamplePush
 from trilith.ps.optimizers import AdaGrad, FtrlProximal
+from trilith.ps.optimizers.initializers import Initializer
 from trilith.ps.stream import Span
 from trilith.ps.table import SlotPolicy, Table, TableSpec
 

@@ -10,6 +10,7 @@ import pyarrow as pa
 from hypothesis import given
 from hypothesis import strategies as st
 
+from trilith.model.columns.missing import USUAL
 from trilith.model.features import (
     Bucketised,
     Categorical,
@@ -21,7 +22,6 @@ from trilith.model.features import (
     MultiValued,
     Numeric,
 )
-from trilith.model.missing import USUAL
 
 if TYPE_CHECKING:
     from trilith.model.batch import FidColumn

@@ -11,10 +11,10 @@ from hypothesis import example, given
 from hypothesis import strategies as st
 from xxhash import xxh3_64_intdigest
 
+from trilith.model.columns.missing import USUAL
+from trilith.model.columns.values import identifiers
 from trilith.model.fids import IDENTITY_MASK, MISSING_IDENTITY, column_fids, fid, slot_prefix
 from trilith.model.kernels.xxh3 import xxh3_of_text
-from trilith.model.missing import USUAL
-from trilith.model.values import identifiers
 
 if TYPE_CHECKING:
     from trilith.base.arrays import U64

@@ -7,7 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from trilith.model.batch import Batch, FidColumn
-from trilith.model.lookup import LookupBuilder
+from trilith.model.features.lookup import LookupBuilder
 
 FIDS = st.lists(st.one_of(st.integers(0, 9), st.integers(0, 2**64 - 1)), min_size=0, max_size=60)
 

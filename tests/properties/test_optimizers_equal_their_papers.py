@@ -8,7 +8,6 @@ from hypothesis import strategies as st
 
 from tests.ps.optimizer_reference import reference
 from tests.ps.variable import Variable
-from trilith.ps.initializers import Initializer
 from trilith.ps.optimizers import (
     AdaGrad,
     Adam,
@@ -20,6 +19,7 @@ from trilith.ps.optimizers import (
     RowwiseAdaGrad,
     Sgd,
 )
+from trilith.ps.optimizers.initializers import Initializer
 
 
 def numbers(least: float, most: float) -> st.SearchStrategy[float]:

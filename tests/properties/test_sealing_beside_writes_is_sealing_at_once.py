@@ -13,10 +13,11 @@ from tests.ps.fids import fids_of, gradients
 from tests.ps.shards import make, make_push
 from trilith.base.errors import SealInProgressError
 from trilith.ps.block.codec import encode_block
-from trilith.ps.dense import DenseSpec, DenseStore
-from trilith.ps.initializers import Initializer
+from trilith.ps.dense.spec import DenseSpec
+from trilith.ps.dense.store import DenseStore
 from trilith.ps.messages import ExamplePush
 from trilith.ps.optimizers import AdaGrad, FtrlProximal
+from trilith.ps.optimizers.initializers import Initializer
 from trilith.ps.stream import Span
 from trilith.ps.table import SlotPolicy, Table, TableSpec
 

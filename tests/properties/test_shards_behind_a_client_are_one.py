@@ -6,13 +6,13 @@ import numpy as np
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from trilith.ps.buckets import specs_by_shard
 from trilith.ps.client import RoutingClient
-from trilith.ps.dense import DenseSpec
-from trilith.ps.initializers import Initializer
+from trilith.ps.dense.spec import DenseSpec
 from trilith.ps.messages import Push, RowGradients
 from trilith.ps.optimizers import AdaGrad, Adam, FtrlProximal
-from trilith.ps.shard import Shard, ShardSpec
+from trilith.ps.optimizers.initializers import Initializer
+from trilith.ps.shard.buckets import specs_by_shard
+from trilith.ps.shard.shard import Shard, ShardSpec
 from trilith.ps.stream import Span
 from trilith.ps.table import TableSpec
 

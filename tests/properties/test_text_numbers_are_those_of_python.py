@@ -7,7 +7,7 @@ import pyarrow as pa
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-from trilith.model.numbers import numbers_of
+from trilith.model.columns.numbers import numbers_of
 
 TEXTS = st.one_of(
     st.floats(allow_nan=False, allow_infinity=False).map(repr),

@@ -14,9 +14,9 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, pr
 
 from tests.ps.fids import fids_of, gradients, same_bucket, same_line_and_tag, same_lines
 from trilith.base.errors import TableFullError
-from trilith.ps.initializers import Initializer
 from trilith.ps.kernels.index import REMOVED
 from trilith.ps.optimizers import Sgd
+from trilith.ps.optimizers.initializers import Initializer
 from trilith.ps.table import SlotPolicy, Table, TableSpec
 
 if TYPE_CHECKING:

@@ -11,11 +11,11 @@ import pyarrow as pa
 from hypothesis import given
 from hypothesis import strategies as st
 
-from trilith.model.arrow import is_list, lists_of
-from trilith.model.values import texts, unified
+from trilith.model.columns.arrow import is_list, lists_of
+from trilith.model.columns.values import texts, unified
 
 if TYPE_CHECKING:
-    from trilith.model.arrow import Column
+    from trilith.model.columns.arrow import Column
 
 _TIMES = st.integers(0, 2**32 * 10**6).map(lambda us: datetime.fromtimestamp(us / 1e6, UTC))
 

@@ -15,7 +15,7 @@ from trilith.ps.block.block import Cursor
 from trilith.ps.messages import Push, RowGradients
 from trilith.ps.net.access import DataAccess
 from trilith.ps.optimizers import Sgd
-from trilith.ps.shard import ShardSpec
+from trilith.ps.shard.shard import ShardSpec
 from trilith.ps.stream import Span
 from trilith.ps.table import TableSpec
 

@@ -9,8 +9,7 @@ from typing import TYPE_CHECKING
 import numpy as np
 
 from tests.ps.optimizer_reference import embedding_rate, embedding_variance
-from trilith.ps.dense import DenseSpec
-from trilith.ps.initializers import Initializer
+from trilith.ps.dense.spec import DenseSpec
 from trilith.ps.kernels.losses import (
     FAKE_NEGATIVE_CALIBRATION,
     FAKE_NEGATIVE_WEIGHTED,
@@ -21,7 +20,8 @@ from trilith.ps.kernels.losses import (
 )
 from trilith.ps.messages import ExamplePush
 from trilith.ps.optimizers import BASE_RATE, GAINS, AdaGrad, Kalman, RunningMean, Sgd
-from trilith.ps.shard import Shard, ShardSpec
+from trilith.ps.optimizers.initializers import Initializer
+from trilith.ps.shard.shard import Shard, ShardSpec
 from trilith.ps.stream import Span
 from trilith.ps.table import SlotPolicy, TableSpec
 

@@ -11,10 +11,10 @@ from tests.ps.admission_filters import add
 from trilith.base.errors import SpecError
 from trilith.ps.admission import DEFAULT_REMEMBERED_FIDS, AdmissionFilter, AdmitAfter, AdmitAll
 from trilith.ps.block.header import fold_onto_base
-from trilith.ps.block.merge import combined_header
 from trilith.ps.messages import Push, RowGradients
 from trilith.ps.optimizers import Kalman
-from trilith.ps.shard import Shard, ShardSpec
+from trilith.ps.shard.shard import Shard, ShardSpec
+from trilith.ps.store.combined_header import combined_header
 from trilith.ps.store.inspection import occurrences
 from trilith.ps.stream import Span
 from trilith.ps.table import Table

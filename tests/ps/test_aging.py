@@ -13,15 +13,16 @@ from trilith.job import parse_job
 from trilith.job.plan import TrainedModel
 from trilith.job.planner import resolve
 from trilith.ps.client import RoutingClient
-from trilith.ps.dense import DenseSpec, DenseStore
-from trilith.ps.initializers import Initializer
+from trilith.ps.dense.spec import DenseSpec
+from trilith.ps.dense.store import DenseStore
 from trilith.ps.messages import WITH_STATE, ExamplePush, Origin, Push, RowGradients
 from trilith.ps.optimizers import GAINS, AdaGrad, Kalman, Sgd
-from trilith.ps.shard import Shard, ShardSpec
+from trilith.ps.optimizers.initializers import Initializer
+from trilith.ps.per_example.working_copy import WorkingCopy
+from trilith.ps.shard.shard import Shard, ShardSpec
 from trilith.ps.store.description import describe
 from trilith.ps.stream import Span
 from trilith.ps.table import TableSpec
-from trilith.ps.working_copy import WorkingCopy
 
 IDS, DIM, BATCH = 40, 9, 256
 FIDS = np.arange(2 * IDS, dtype=np.uint64)

@@ -5,8 +5,8 @@ from __future__ import annotations
 import numpy as np
 import pytest
 
-from trilith.ps.alignment import Aligner, Membership, Report, Trained, Window
 from trilith.ps.net import messages
+from trilith.ps.shard.alignment import Aligner, Membership, Report, Trained, Window
 
 TIMEOUT_S = 15.0
 BATCH = 64

@@ -17,17 +17,17 @@ from trilith.base.errors import (
     SpecError,
     UnknownTableError,
 )
-from trilith.ps.buckets import bucket_of, dense_owner, even_shard_map
 from trilith.ps.client import RoutingClient
-from trilith.ps.handle import Done
 from trilith.ps.messages import Pulled, Push, PushReceipt, RowGradients
+from trilith.ps.shard.buckets import bucket_of, dense_owner, even_shard_map
+from trilith.ps.shard.handle import Done
 from trilith.ps.stream import Positions, Span
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
 
     from trilith.base.arrays import F32, U64
-    from trilith.ps.handle import PendingCall
+    from trilith.ps.shard.handle import PendingCall
 
 T = TypeVar("T")
 

@@ -9,13 +9,14 @@ import pytest
 
 from tests.ps.net.frames import carried
 from trilith.ps.client import RoutingClient
-from trilith.ps.delay import compensated, projections
-from trilith.ps.dense import DenseSpec, DenseStore
-from trilith.ps.initializers import Initializer
+from trilith.ps.dense.spec import DenseSpec
+from trilith.ps.dense.store import DenseStore
 from trilith.ps.messages import Origin, Push, RowGradients
 from trilith.ps.net import messages
 from trilith.ps.optimizers import AdaGrad, Adam, FtrlProximal, Kalman, RunningMean, Sgd
-from trilith.ps.shard import Shard, ShardSpec
+from trilith.ps.optimizers.initializers import Initializer
+from trilith.ps.shard.delay import compensated, projections
+from trilith.ps.shard.shard import Shard, ShardSpec
 from trilith.ps.stream import Span
 from trilith.ps.table import TableSpec
 

@@ -7,7 +7,8 @@ import pytest
 
 from tests.ps.variable import Variable
 from trilith.base.errors import NonFiniteGradientError, ShapeError, SpecError
-from trilith.ps.dense import DenseSpec, DenseStore
+from trilith.ps.dense.spec import DenseSpec
+from trilith.ps.dense.store import DenseStore
 from trilith.ps.optimizers import AdaGrad, Adam, Sgd
 
 SPECS = (

@@ -8,14 +8,14 @@ import numpy as np
 import pytest
 
 from trilith.base.errors import NonFiniteGradientError, ShapeError, SpecError
-from trilith.ps import dense_slices
-from trilith.ps.buckets import specs_by_shard
 from trilith.ps.client import RoutingClient
-from trilith.ps.dense import DenseSpec
-from trilith.ps.dense_slices import MIN_SLICED_SIZE, Slice, join_deltas, join_on_read, slice_of
+from trilith.ps.dense import slices as dense_slices
+from trilith.ps.dense.slices import MIN_SLICED_SIZE, Slice, join_deltas, join_on_read, slice_of
+from trilith.ps.dense.spec import DenseSpec
 from trilith.ps.messages import Origin, Push
 from trilith.ps.optimizers import OPTIMIZERS, AdaGrad, Adam, RunningMean
-from trilith.ps.shard import Shard, ShardSpec
+from trilith.ps.shard.buckets import specs_by_shard
+from trilith.ps.shard.shard import Shard, ShardSpec
 from trilith.ps.stream import Span
 
 SHAPE = (7, 11)

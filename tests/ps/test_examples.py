@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 from tests.ps.kalman_reference import FIELDS, INPUTS, Filter, Log, shard_of
 from trilith.base.errors import ShapeError, SpecError
 from trilith.ps.admission import AdmitAfter
-from trilith.ps.dense import DenseSpec
+from trilith.ps.dense.spec import DenseSpec
 from trilith.ps.kernels.losses import (
     FAKE_NEGATIVE_CALIBRATION,
     FAKE_NEGATIVE_WEIGHTED,
@@ -23,7 +23,7 @@ from trilith.ps.kernels.losses import (
 )
 from trilith.ps.messages import ExamplePush
 from trilith.ps.optimizers import BASE_RATE, GAINS, AdaGrad
-from trilith.ps.shard import Shard, ShardSpec
+from trilith.ps.shard.shard import Shard, ShardSpec
 from trilith.ps.stream import Span
 from trilith.ps.table import SlotPolicy, TableSpec
 

@@ -14,9 +14,9 @@ from tests.ps.fids import (
     same_lines,
     unmix64,
 )
-from trilith.ps.buckets import bucket_of
 from trilith.ps.kernels import index
 from trilith.ps.optimizers import Sgd
+from trilith.ps.shard.buckets import bucket_of
 from trilith.ps.state.label_counts import LabelCounts
 from trilith.ps.state.tables import add_label_counts, keep_embeddings
 from trilith.ps.table import Table, TableSpec

@@ -11,8 +11,8 @@ import pytest
 from tests.ps.fids import mix64
 from trilith.base.errors import SpecError
 from trilith.base.jit.decorators import kernel
-from trilith.ps.initializers import Initializer
 from trilith.ps.kernels.initialize import init_weights
+from trilith.ps.optimizers.initializers import Initializer
 
 if TYPE_CHECKING:
     from trilith.base.arrays import F32, U64

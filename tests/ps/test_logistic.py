@@ -13,10 +13,10 @@ from tests.ps.fids import fids_of
 from tests.ps.logistic_reference import Reference
 from trilith.base.errors import TableFullError
 from trilith.ps.admission import AdmitAfter, AdmitWithProbability
-from trilith.ps.dense import DenseSpec
+from trilith.ps.dense.spec import DenseSpec
 from trilith.ps.messages import ExamplePush
 from trilith.ps.optimizers import Sgd
-from trilith.ps.shard import Shard, ShardSpec
+from trilith.ps.shard.shard import Shard, ShardSpec
 from trilith.ps.stream import Span
 from trilith.ps.table import SlotPolicy, TableSpec
 

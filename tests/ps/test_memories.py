@@ -8,10 +8,10 @@ import numpy as np
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from trilith.ps import event_order
 from trilith.ps.kernels import event_order as kernels
 from trilith.ps.kernels.sequences import ENTRY
 from trilith.ps.merge_rules import AppendLatest, KeepLatest
+from trilith.ps.state import event_order
 
 if TYPE_CHECKING:
     from collections.abc import Iterable

@@ -11,7 +11,7 @@ from trilith.ps.merge_rules import Overwrite
 from trilith.ps.messages import Push, StateUpdate
 from trilith.ps.optimizers import AdaGrad, Sgd
 from trilith.ps.server.concurrent_shard import ConcurrentShard, ShardServerLimits
-from trilith.ps.shard import Shard, ShardSpec
+from trilith.ps.shard.shard import Shard, ShardSpec
 from trilith.ps.state.label_counts import LabelCounts
 from trilith.ps.state.tables import state_table
 from trilith.ps.stream import Span

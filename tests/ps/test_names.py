@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 
 from trilith.ps.messages import Push, RowGradients, StateUpdate
 from trilith.ps.optimizers import Sgd
-from trilith.ps.shard import Shard, ShardSpec
+from trilith.ps.shard.shard import Shard, ShardSpec
 from trilith.ps.state.names import (
     _WIDTHS,
     MOST_NAME_BYTES,

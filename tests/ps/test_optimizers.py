@@ -9,7 +9,6 @@ import pytest
 
 from tests.ps.variable import Variable
 from trilith.base.errors import SpecError
-from trilith.ps.initializers import Initializer
 from trilith.ps.optimizers import (
     HYPER_WIDTH,
     OPTIMIZERS,
@@ -24,6 +23,7 @@ from trilith.ps.optimizers import (
     Sgd,
     optimizer_from_mapping,
 )
+from trilith.ps.optimizers.initializers import Initializer
 
 ALL = [kind() for kind in OPTIMIZERS.values()]
 every_optimizer = pytest.mark.parametrize("spec", ALL, ids=[spec.name for spec in ALL])

@@ -10,11 +10,12 @@ import pytest
 
 from trilith.base.errors import ShapeError
 from trilith.ps.block.block import DenseDelta
-from trilith.ps.dense import DenseSpec, DenseStore
+from trilith.ps.dense.spec import DenseSpec
+from trilith.ps.dense.store import DenseStore
 from trilith.ps.messages import Origin
 from trilith.ps.optimizers import QuantileSketch, RunningMean, Sgd
 from trilith.ps.optimizers.quantiles import ROW_WIDTH, SCORES, samples_of
-from trilith.ps.shard_spec import ShardSpec
+from trilith.ps.shard.spec import ShardSpec
 from trilith.ps.store.dense_fit import DenseFit, PartNames
 from trilith.ps.store.description import describe
 from trilith.ps.table.spec import TableSpec

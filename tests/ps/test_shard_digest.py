@@ -11,7 +11,7 @@ from tests.ps.shards import started
 from trilith.ps.admission import AdmitAfter
 from trilith.ps.messages import Push
 from trilith.ps.optimizers import Sgd
-from trilith.ps.shard import Shard, ShardSpec
+from trilith.ps.shard.shard import Shard, ShardSpec
 from trilith.ps.stream import Span
 from trilith.ps.table import SlotPolicy, TableSpec
 

@@ -6,7 +6,8 @@ import numpy as np
 import pytest
 
 from trilith.base.errors import ShapeError
-from trilith.ps.dense import DenseSpec, DenseStore
+from trilith.ps.dense.spec import DenseSpec
+from trilith.ps.dense.store import DenseStore
 from trilith.ps.optimizers.kernels.stacking import add_terms_to_few
 from trilith.ps.optimizers.stacking import BUFFERED, StackedRegression, add_terms, examples_of
 

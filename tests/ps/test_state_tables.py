@@ -10,12 +10,12 @@ import numpy as np
 import pytest
 
 from trilith.base.errors import ShapeError
-from trilith.ps.buckets import specs_by_shard
 from trilith.ps.client import RoutingClient
 from trilith.ps.merge_rules import MergeRule
 from trilith.ps.messages import Push, RowGradients, StateUpdate
 from trilith.ps.optimizers import Sgd
-from trilith.ps.shard import Shard, ShardSpec
+from trilith.ps.shard.buckets import specs_by_shard
+from trilith.ps.shard.shard import Shard, ShardSpec
 from trilith.ps.state.tables import state_table
 from trilith.ps.stream import Span
 from trilith.ps.table import TableSpec

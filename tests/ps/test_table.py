@@ -9,7 +9,6 @@ from tests.ps.fids import fids_of, gradients
 from tests.ps.optimizer_reference import kalman, reference
 from tests.ps.tables import counting
 from trilith.ps.admission import AdmitAfter, AdmitWithProbability
-from trilith.ps.initializers import Initializer
 from trilith.ps.messages import RowGradients
 from trilith.ps.optimizers import (
     AdaGrad,
@@ -22,6 +21,7 @@ from trilith.ps.optimizers import (
     RowwiseAdaGrad,
     Sgd,
 )
+from trilith.ps.optimizers.initializers import Initializer
 from trilith.ps.table import SlotPolicy, Table, TableSpec
 
 OPTIMIZERS: list[Optimizer] = [

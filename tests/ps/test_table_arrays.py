@@ -12,9 +12,9 @@ from tests.ps.fids import fids_of, gradients
 from tests.ps.tables import counting
 from trilith.base.errors import ShapeError
 from trilith.ps.admission import AdmitAfter
-from trilith.ps.initializers import Initializer
 from trilith.ps.messages import RowGradients
 from trilith.ps.optimizers import AdaGrad, Adam, Sgd
+from trilith.ps.optimizers.initializers import Initializer
 from trilith.ps.table import SlotPolicy, Table, TableSpec
 
 if TYPE_CHECKING:

@@ -10,8 +10,8 @@ import pytest
 from tests.ps.fids import fids_of, gradients
 from tests.ps.tables import counting
 from trilith.base.errors import TableFullError
-from trilith.ps.initializers import Initializer
 from trilith.ps.optimizers import AdaGrad, Adam
+from trilith.ps.optimizers.initializers import Initializer
 from trilith.ps.table import SlotPolicy, Table, TableSpec
 
 

@@ -12,10 +12,10 @@ import pytest
 from tests.ps.fids import fids_of, gradients, same_lines
 from trilith.base.errors import SealInProgressError, SpecError
 from trilith.ps.admission import AdmitAfter
-from trilith.ps.initializers import Initializer
 from trilith.ps.optimizers import AdaGrad, Sgd
-from trilith.ps.shard import Shard
-from trilith.ps.shard_spec import ShardSpec
+from trilith.ps.optimizers.initializers import Initializer
+from trilith.ps.shard.shard import Shard
+from trilith.ps.shard.spec import ShardSpec
 from trilith.ps.table import SlotPolicy, Table, TableSpec
 from trilith.serving.replica.row_store import ServingTable, TableStores
 

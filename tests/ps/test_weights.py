@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 
 from tests.ps.shards import SPEC, make, make_push
-from trilith.ps.weights import FrozenWeights, empty_tables
+from trilith.ps.shard.weights import FrozenWeights, empty_tables
 
 SLOTS = np.arange(2, dtype=np.uint64) << np.uint64(48)
 # With and without a row, of a slot that expires and one that does not.

@@ -6,8 +6,8 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from trilith.ps.initializers import Initializer
 from trilith.ps.kernels.dense import apply_variable, init_variable
+from trilith.ps.optimizers.initializers import Initializer
 
 if TYPE_CHECKING:
     from trilith.base.arrays import F32

@@ -7,18 +7,18 @@ from typing import TYPE_CHECKING
 import numpy as np
 
 from tests.serving.world import DIM, MODEL, NOW_US, SEED, TABLE, TABLE_SPEC, fids_of, make_model
-from trilith.ps.buckets import specs_by_shard
 from trilith.ps.client import RoutingClient
-from trilith.ps.dense import DenseSpec
+from trilith.ps.dense.spec import DenseSpec
 from trilith.ps.messages import Push, RowGradients
 from trilith.ps.optimizers import Sgd
-from trilith.ps.shard_spec import ShardSpec
+from trilith.ps.shard.buckets import specs_by_shard
+from trilith.ps.shard.spec import ShardSpec
 from trilith.ps.stream import Span
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from trilith.ps.shard import Shard
+    from trilith.ps.shard.shard import Shard
 
 EVERY = fids_of(60)
 

@@ -11,7 +11,7 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from trilith.ps.block.block import Block
-    from trilith.ps.shard import Shard
+    from trilith.ps.shard.shard import Shard
 
 
 class LogFeed:

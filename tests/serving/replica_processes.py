@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
     from tests.ps.net.leaders import Leaders
-    from trilith.ps.shard_spec import ShardSpec
+    from trilith.ps.shard.spec import ShardSpec
     from trilith.serving.client import PredictClient
     from trilith.serving.heartbeat import ReplicaHeartbeat
     from trilith.serving.server.impressions import ImpressionSink

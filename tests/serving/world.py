@@ -20,8 +20,8 @@ from trilith.model.features import (
 )
 from trilith.model.models.registry import build_model
 from trilith.ps.block.block import Block, DenseDelta, TableDelta
-from trilith.ps.initializers import Initializer
 from trilith.ps.optimizers import Sgd
+from trilith.ps.optimizers.initializers import Initializer
 from trilith.ps.table.spec import TableSpec
 from trilith.ps.table.table import Table
 from trilith.serving.predict.predictor import Predictor

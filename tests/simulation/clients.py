@@ -13,11 +13,11 @@ if TYPE_CHECKING:
     from tests.simulation.cluster import Cluster, Instance
     from tests.simulation.network import Call
     from trilith.base.arrays import F32, U64
-    from trilith.ps.alignment import Report, Window
     from trilith.ps.block.block import Block, Cursor
     from trilith.ps.messages import Push, PushReceipt
     from trilith.ps.net.data import Call as DataCall
     from trilith.ps.server.shard_server import ShardServer
+    from trilith.ps.shard.alignment import Report, Window
     from trilith.ps.stream import Positions
     from trilith.serving.heartbeat import DesiredReplicaState, ReplicaHeartbeat
     from trilith.worker.heartbeat import DesiredWorkerState, WorkerHeartbeat

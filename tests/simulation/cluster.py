@@ -45,7 +45,7 @@ if TYPE_CHECKING:
 
     from tests.simulation.scheduler import Scheduler
     from tests.simulation.settings import Setup
-    from trilith.ps.routing_table import Leader
+    from trilith.ps.net.routing_table import Leader
     from trilith.ps.store.resume import ResumeSpec
     from trilith.serving.predict.predictor import Predictor
     from trilith.serving.server.traffic_split import TrafficSplit

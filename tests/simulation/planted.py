@@ -14,8 +14,8 @@ from trilith.cluster.coordinator import barrier
 from trilith.cluster.coordinator.last_checkpoint import LastCheckpoint
 from trilith.cluster.coordinator.leadership import Leadership
 from trilith.cluster.coordinator.operations import resharding, rollback
-from trilith.ps.progress import Progress
 from trilith.ps.server import saving
+from trilith.ps.shard.progress import Progress
 from trilith.serving.replica.replica import Replica
 from trilith.serving.replica.replication import LeaderReplication
 from trilith.serving.replica.shard_set import ShardSet

@@ -15,15 +15,15 @@ from trilith.ingest.stream.events import EventChunk
 from trilith.job.opening.stream import open_stream
 from trilith.job.plan import Plan
 from trilith.job.schema.train_section import TrainSection
-from trilith.model.assemble import ExampleSpec
-from trilith.model.event_time import EventTimeSpec
+from trilith.model.assembly.assemble import ExampleSpec
+from trilith.model.assembly.event_time import EventTimeSpec
 from trilith.model.features import Categorical, FeatureSpec
 from trilith.model.fids import fid
-from trilith.model.labels import LabelSpec
+from trilith.model.labeling.labels import LabelSpec
 from trilith.model.models.registry import build_model
-from trilith.ps.buckets import bucket_of, even_shard_map
 from trilith.ps.optimizers import Sgd
-from trilith.ps.shard_spec import ShardSpec
+from trilith.ps.shard.buckets import bucket_of, even_shard_map
+from trilith.ps.shard.spec import ShardSpec
 from trilith.ps.stream import EVENT_TIME, Span
 from trilith.ps.table import TableSpec
 from trilith.ps.table.memory import row_bytes
@@ -35,7 +35,7 @@ if TYPE_CHECKING:
 
     from tests.simulation.scheduler import Process, Scheduler
     from tests.simulation.settings import Setup
-    from trilith.ps.shard import Shard
+    from trilith.ps.shard.shard import Shard
     from trilith.ps.store.manifest import Skips
     from trilith.ps.store.settings import StoreSection
     from trilith.ps.stream import Positions

@@ -16,7 +16,7 @@ from tests.e2e.test_recommend import SERVE, catch_up
 from tests.seeds import seed_of
 from trilith.base.clock import SystemClock
 from trilith.ingest.stream.events import DEFAULT_CHUNK_ROWS
-from trilith.model.packed import unpacked
+from trilith.model.columns.packed import unpacked
 from trilith.serving.config import RecommendSettings
 from trilith.serving.recommend.messages import recommend_request
 from trilith.serving.recommend.recommender import Recommender

@@ -21,7 +21,7 @@ from trilith.job import parse_job
 from trilith.job.opening.stream import open_stream
 from trilith.job.planner import resolve
 from trilith.model.features.statistics import Statistics
-from trilith.ps.shard import Shard
+from trilith.ps.shard.shard import Shard
 from trilith.worker.metrics.progressive import MetricsSpec
 from trilith.worker.stream.reader import StreamReader
 
@@ -30,7 +30,7 @@ if TYPE_CHECKING:
 
     from trilith.base.arrays import F32, U32
     from trilith.job.plan import Plan
-    from trilith.ps.handle import ShardHandle
+    from trilith.ps.shard.handle import ShardHandle
     from trilith.worker.batch_loop import Passes
     from trilith.worker.stream.preparation import Prepared
 

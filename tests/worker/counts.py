@@ -10,7 +10,7 @@ import numpy as np
 from tests.worker.elsewhere import Shards
 from tests.worker.learning import TABLE
 from tests.worker.record_ids import COUNT, Ids, identity
-from trilith.ps.shard import ShardSpec
+from trilith.ps.shard.shard import ShardSpec
 
 if TYPE_CHECKING:
     from tests.worker.command import Command

@@ -9,8 +9,8 @@ from typing import TYPE_CHECKING, TypeVar
 
 from trilith.base.errors import NotLeadingError, ShardUnavailableError
 from trilith.ps.messages import Pulled
-from trilith.ps.routing_table import Leader, RoutingTable
-from trilith.ps.shard import Shard
+from trilith.ps.net.routing_table import Leader, RoutingTable
+from trilith.ps.shard.shard import Shard
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
@@ -19,9 +19,9 @@ if TYPE_CHECKING:
 
     from trilith.base.arrays import F32, U64
     from trilith.ps.block.block import Block
-    from trilith.ps.handle import PendingCall
     from trilith.ps.messages import Push, PushReceipt
-    from trilith.ps.shard import ShardSpec
+    from trilith.ps.shard.handle import PendingCall
+    from trilith.ps.shard.shard import ShardSpec
     from trilith.ps.stream import Positions
 
 T = TypeVar("T")

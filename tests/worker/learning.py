@@ -9,17 +9,17 @@ import numpy as np
 import pyarrow as pa
 
 from trilith.base.clock import ManualClock
-from trilith.model.assemble import ExampleSpec
-from trilith.model.event_time import EventTimeSpec
+from trilith.model.assembly.assemble import ExampleSpec
+from trilith.model.assembly.event_time import EventTimeSpec
 from trilith.model.features import Categorical, FeatureSpec, MultiValued, Numeric
-from trilith.model.labels import LabelSpec
-from trilith.model.lookup import LookupBuilder
+from trilith.model.features.lookup import LookupBuilder
+from trilith.model.labeling.labels import LabelSpec
 from trilith.model.models.registry import build_model
 from trilith.ps.client import RoutingClient
-from trilith.ps.dense import DenseSpec
-from trilith.ps.initializers import Initializer
+from trilith.ps.dense.spec import DenseSpec
 from trilith.ps.optimizers import AdaGrad
-from trilith.ps.shard import Shard, ShardSpec
+from trilith.ps.optimizers.initializers import Initializer
+from trilith.ps.shard.shard import Shard, ShardSpec
 from trilith.ps.table import TableSpec
 from trilith.worker.assigned_stream import AssignedStream
 from trilith.worker.batch_loop import BatchLoop
@@ -39,7 +39,7 @@ if TYPE_CHECKING:
     from trilith.model.features import FeatureLayout
     from trilith.model.features.statistics import Statistics
     from trilith.model.model import Model
-    from trilith.ps.handle import ShardHandle
+    from trilith.ps.shard.handle import ShardHandle
     from trilith.ps.store.manifest import Skips
     from trilith.worker.batch_loop import Interruption, OpenStream
     from trilith.worker.frozen_model import FrozenModel

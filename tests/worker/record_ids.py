@@ -9,10 +9,10 @@ import pyarrow as pa
 from tests.worker.learning import TABLE
 from tests.worker.streams import TIMED, ListSource
 from trilith.ingest.stream.events import EventChunk
-from trilith.model.assemble import ExampleSpec
-from trilith.model.event_time import OffsetClock
+from trilith.model.assembly.assemble import ExampleSpec
+from trilith.model.assembly.event_time import OffsetClock
 from trilith.model.features import Categorical, FeatureSpec
-from trilith.model.labels import LabelSpec
+from trilith.model.labeling.labels import LabelSpec
 from trilith.ps.optimizers import Sgd
 from trilith.ps.table import TableSpec
 

@@ -10,7 +10,7 @@ import pyarrow as pa
 
 from trilith.ingest.errors import SourceError
 from trilith.ingest.stream.events import EventChunk, RejectedRecord
-from trilith.model.event_time import EventTimeSpec, OffsetClock
+from trilith.model.assembly.event_time import EventTimeSpec, OffsetClock
 from trilith.ps.stream import Span
 from trilith.worker.stream.reader import StreamReader
 

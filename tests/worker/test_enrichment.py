@@ -10,7 +10,7 @@ from tests.e2e.jobs import job_text
 from trilith.job import parse_job
 from trilith.job.planner import resolve
 from trilith.model.features.enricher import Examples
-from trilith.ps.shard import Shard
+from trilith.ps.shard.shard import Shard
 
 FEATURES = [
     {"name": "user", "kind": "categorical"},

@@ -20,7 +20,7 @@ from tests.worker.learning import (
     records,
 )
 from trilith.model.batch import Inputs
-from trilith.model.lookup import LookupBuilder
+from trilith.model.features.lookup import LookupBuilder
 from trilith.model.loss import sigmoid
 from trilith.serving.replica.row_store import stores_of
 from trilith.serving.replica.shard_tables import ShardTables
@@ -31,7 +31,7 @@ if TYPE_CHECKING:
     from trilith.base.arrays import F32
     from trilith.model.batch import Batch
     from trilith.ps.block.block import Block
-    from trilith.ps.shard import Shard
+    from trilith.ps.shard.shard import Shard
 
 FROZEN_S = 300.0
 STEP = 64

@@ -13,14 +13,14 @@ from hypothesis import strategies as st
 from tests.model.pipelines import pipeline_of
 from tests.worker.learning import FEATURES, TABLE, learn, prepared, records
 from trilith.base.clock import ManualClock
-from trilith.model.heads import Head, HeadsLoss
+from trilith.model.labeling.heads import Head, HeadsLoss
 from trilith.model.loss import LOSSES
 from trilith.model.models import build_model
 from trilith.ps.client import RoutingClient
-from trilith.ps.dense import DenseSpec
-from trilith.ps.initializers import Initializer
+from trilith.ps.dense.spec import DenseSpec
 from trilith.ps.optimizers import AdaGrad
-from trilith.ps.shard import Shard, ShardSpec
+from trilith.ps.optimizers.initializers import Initializer
+from trilith.ps.shard.shard import Shard, ShardSpec
 from trilith.ps.table import TableSpec
 from trilith.worker.learners import BatchLearner
 from trilith.worker.stages import Stages

@@ -16,7 +16,7 @@ from tests.seeds import seed_of
 from trilith.base.clock import ManualClock
 from trilith.base.errors import JobBusyError
 from trilith.cluster.coordinator.members import Members
-from trilith.ps.routing_table import Leader, RoutingTable
+from trilith.ps.net.routing_table import Leader, RoutingTable
 from trilith.worker.deltas import delta_of, with_delta
 from trilith.worker.guard.observation import Observation, Observed, ObservedColumns
 from trilith.worker.heartbeat import DesiredWorkerState, WorkerHeartbeat

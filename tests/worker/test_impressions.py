@@ -13,18 +13,18 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from trilith.base.clock import ManualClock
-from trilith.model.assemble import ExampleSpec
-from trilith.model.event_time import EventTimeSpec
-from trilith.model.explode import ExplodeSpec
+from trilith.model.assembly.assemble import ExampleSpec
+from trilith.model.assembly.event_time import EventTimeSpec
+from trilith.model.assembly.explode import ExplodeSpec
 from trilith.model.features import Categorical, FeatureSpec, Numeric
-from trilith.model.labels import LabelSpec
-from trilith.model.lookup import LookupBuilder
+from trilith.model.features.lookup import LookupBuilder
+from trilith.model.labeling.labels import LabelSpec
 from trilith.model.models.registry import build_model
 from trilith.ps.client import RoutingClient
-from trilith.ps.dense import DenseSpec
-from trilith.ps.initializers import Initializer
+from trilith.ps.dense.spec import DenseSpec
 from trilith.ps.optimizers import AdaGrad
-from trilith.ps.shard import Shard, ShardSpec
+from trilith.ps.optimizers.initializers import Initializer
+from trilith.ps.shard.shard import Shard, ShardSpec
 from trilith.ps.stream import Span
 from trilith.ps.table import TableSpec
 from trilith.worker.learners import BatchLearner, Ready

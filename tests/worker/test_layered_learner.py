@@ -11,14 +11,14 @@ from tests.model.pipelines import pipeline_of
 from tests.worker.learning import FEATURES, TABLE, learn, prepared, records, unusable
 from trilith.base.clock import ManualClock
 from trilith.base.errors import SpecError
-from trilith.model.flatten import flatten
+from trilith.model.features.flatten import flatten
 from trilith.model.models import build_model
 from trilith.ps.client import RoutingClient
-from trilith.ps.dense import DenseSpec
-from trilith.ps.initializers import Initializer
+from trilith.ps.dense.spec import DenseSpec
 from trilith.ps.messages import RowGradients
 from trilith.ps.optimizers import GAINS, AdaGrad, Kalman, Sgd
-from trilith.ps.shard import Shard, ShardSpec
+from trilith.ps.optimizers.initializers import Initializer
+from trilith.ps.shard.shard import Shard, ShardSpec
 from trilith.ps.table import TableSpec
 from trilith.worker.example_learners import ExampleLearner, example_learner
 from trilith.worker.stages import Stages

@@ -27,9 +27,9 @@ from trilith.model.batch import Batch, FidColumn, Gradients, Inputs
 from trilith.model.features import Categorical, FeatureLayout, FeatureSpec, FidField
 from trilith.model.loss import sigmoid
 from trilith.model.models.counting import Counting
-from trilith.ps.dense import DenseSpec
+from trilith.ps.dense.spec import DenseSpec
 from trilith.ps.optimizers import Sgd
-from trilith.ps.shard import Shard, ShardSpec
+from trilith.ps.shard.shard import Shard, ShardSpec
 from trilith.ps.stream import Span
 from trilith.ps.table import TableSpec
 from trilith.worker.stream.preparation import Prepared

@@ -18,7 +18,7 @@ from trilith.base.clock import SystemClock
 from trilith.base.errors import PositionGapError, ShardUnavailableError
 from trilith.cluster.fleet.local.run import LocalRun
 from trilith.job.opening.stream import open_stream, passes
-from trilith.ps.shard import Shard
+from trilith.ps.shard.shard import Shard
 from trilith.worker.actor import WorkerActor
 from trilith.worker.metrics.progressive import ProgressiveMetrics
 
@@ -31,7 +31,7 @@ if TYPE_CHECKING:
     from trilith.job.plan import Plan
     from trilith.ps.block.block import Block
     from trilith.ps.messages import Push, PushReceipt
-    from trilith.ps.routing_table import Leader
+    from trilith.ps.net.routing_table import Leader
     from trilith.ps.stream import Positions, Span
     from trilith.worker.heartbeat import DesiredWorkerState, WorkerHeartbeat
     from trilith.worker.loop import WorkerLoop

@@ -11,16 +11,16 @@ import pytest
 from tests.model.pipelines import pipeline_of
 from tests.worker.learning import learn
 from trilith.base.clock import ManualClock
-from trilith.model.assemble import ExampleSpec
-from trilith.model.event_time import EventTimeSpec
+from trilith.model.assembly.assemble import ExampleSpec
+from trilith.model.assembly.event_time import EventTimeSpec
 from trilith.model.features import Categorical, FeatureSpec
-from trilith.model.labels import LabelSpec
+from trilith.model.labeling.labels import LabelSpec
 from trilith.model.loss import LOSSES
 from trilith.model.models import build_model
 from trilith.ps.client import RoutingClient
-from trilith.ps.dense import DenseSpec
+from trilith.ps.dense.spec import DenseSpec
 from trilith.ps.optimizers import GAINS, AdaGrad, Kalman, Sgd
-from trilith.ps.shard import Shard, ShardSpec
+from trilith.ps.shard.shard import Shard, ShardSpec
 from trilith.ps.table import TableSpec
 from trilith.worker.example_learners import example_learner
 from trilith.worker.learners import BatchLearner

@@ -21,17 +21,17 @@ from trilith.base.errors import ShardUnavailableError
 from trilith.ingest.sources.passes import name_in_source
 from trilith.ingest.stream.events import EventChunk
 from trilith.model.models.registry import build_model
-from trilith.ps.shard import Shard, ShardSpec
+from trilith.ps.shard.shard import Shard, ShardSpec
 from trilith.worker.metrics.progressive import MetricsSpec
 from trilith.worker.stream.event_keys import UniqueEvents
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
-    from trilith.model.assemble import ExampleSpec
+    from trilith.model.assembly.assemble import ExampleSpec
     from trilith.ps.block.block import Block
-    from trilith.ps.handle import ShardHandle
     from trilith.ps.messages import Push, PushReceipt
+    from trilith.ps.shard.handle import ShardHandle
 
 pytestmark = pytest.mark.system
 

@@ -29,9 +29,9 @@ from trilith.job.plan import spread
 from trilith.model.models.counting import Counting
 from trilith.model.models.registry import build_model
 from trilith.ps.client import RoutingClient
-from trilith.ps.dense import DenseSpec
+from trilith.ps.dense.spec import DenseSpec
 from trilith.ps.optimizers import AdaGrad, Sgd
-from trilith.ps.shard import Shard, ShardSpec
+from trilith.ps.shard.shard import Shard, ShardSpec
 from trilith.ps.table import TableSpec
 from trilith.worker.learners import BatchLearner
 from trilith.worker.pipeline import PipelinedLearner

@@ -17,10 +17,10 @@ from tests.worker.record_ids import COUNT, ONE_ID, TIMED_ID, Ids, identity
 from trilith.base.clock import ManualClock
 from trilith.base.errors import ShardUnavailableError
 from trilith.model.models.registry import build_model
-from trilith.ps.dense import DenseSpec
-from trilith.ps.initializers import Initializer
+from trilith.ps.dense.spec import DenseSpec
 from trilith.ps.optimizers import AdaGrad
-from trilith.ps.shard import Shard, ShardSpec
+from trilith.ps.optimizers.initializers import Initializer
+from trilith.ps.shard.shard import Shard, ShardSpec
 from trilith.ps.stream import Span
 from trilith.ps.table import TableSpec
 from trilith.worker.metrics.progressive import MetricsSpec
@@ -29,7 +29,7 @@ from trilith.worker.stream.skip_ranges import drop_skipped
 
 if TYPE_CHECKING:
     from trilith.ingest.stream.events import Source
-    from trilith.model.assemble import ExampleSpec
+    from trilith.model.assembly.assemble import ExampleSpec
     from trilith.model.model import Model
     from trilith.ps.block.block import Block
     from trilith.ps.messages import Push, PushReceipt

@@ -19,7 +19,7 @@ from tests.worker.learning import (
     ready,
     records,
 )
-from trilith.model.assemble import select
+from trilith.model.assembly.assemble import select
 from trilith.ps.client import RoutingClient
 from trilith.ps.optimizers import BASE_RATE
 from trilith.worker.step import step_of

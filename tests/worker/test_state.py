@@ -29,7 +29,7 @@ from trilith.worker.stream.reader import StreamReader
 from trilith.worker.stream.skip_ranges import drop_skipped
 
 if TYPE_CHECKING:
-    from trilith.ps.shard import Shard
+    from trilith.ps.shard.shard import Shard
     from trilith.ps.store.manifest import Skips
 
 SPEC = MetricsSpec(window_s=7, group_by=("item",), frozen_s=None)

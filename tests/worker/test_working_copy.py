@@ -17,20 +17,20 @@ from trilith.job import parse_job
 from trilith.job.plan import TrainedModel
 from trilith.job.planner import resolve
 from trilith.job.warmup import warm_up_learner
-from trilith.model.flatten import flat_places, flatten
-from trilith.model.lookup import LookupBuilder
+from trilith.model.features.flatten import flat_places, flatten
+from trilith.model.features.lookup import LookupBuilder
 from trilith.model.loss import LOSSES
 from trilith.model.models import build_model
 from trilith.ps.admission import AdmitAfter
-from trilith.ps.buckets import bucket_of, specs_by_shard
 from trilith.ps.client import RoutingClient
-from trilith.ps.dense import DenseSpec
-from trilith.ps.initializers import Initializer
+from trilith.ps.dense.spec import DenseSpec
 from trilith.ps.messages import WITH_STATE, Push, PushReceipt, RowGradients, StateUpdate
 from trilith.ps.optimizers import GAINS, AdaGrad, Kalman, Sgd
+from trilith.ps.optimizers.initializers import Initializer
 from trilith.ps.server.concurrent_shard import ConcurrentShard as LockedShard
 from trilith.ps.server.concurrent_shard import ShardServerLimits
-from trilith.ps.shard import Shard, ShardSpec
+from trilith.ps.shard.buckets import bucket_of, specs_by_shard
+from trilith.ps.shard.shard import Shard, ShardSpec
 from trilith.ps.state.tables import keep_embeddings
 from trilith.ps.store.description import describe
 from trilith.ps.stream import Span

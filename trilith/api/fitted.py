@@ -34,9 +34,9 @@ from trilith.job.data_notes.ids import rounded_ids
 from trilith.job.data_notes.slates import undeclared_slates
 from trilith.job.schema.compatibility import require, setting_warnings
 from trilith.job.schema.document import url_or_path
-from trilith.model.arrow import plain
-from trilith.model.labels import FROM_ONE
-from trilith.model.packed import packed_name
+from trilith.model.columns.arrow import plain
+from trilith.model.columns.packed import packed_name
+from trilith.model.labeling.labels import FROM_ONE
 from trilith.model.recommender.events import EventWeights
 from trilith.worker.stream.replay import FIRST_REPLAY
 
@@ -49,7 +49,7 @@ if TYPE_CHECKING:
     from trilith.api.model_keys import Keys
     from trilith.ingest.stream.events import Source
     from trilith.job.schema.job_file import LoadedJob
-    from trilith.model.arrow import Column
+    from trilith.model.columns.arrow import Column
 
 # Features and pairs are inferred again within the first single records. Each revision retrains on them.
 _FIRST_RECORDS, _MOST_REVISIONS = 1_000, 10

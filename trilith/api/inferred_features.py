@@ -13,11 +13,11 @@ from trilith.api.model_keys import IN_ORDER, as_section, is_recommender
 from trilith.base.errors import SpecError
 from trilith.job.recipe.intercept import intercept_for
 from trilith.job.schema.job_file import without_ranges
-from trilith.model.arrow import is_list, plain
-from trilith.model.labels import binary_labels
+from trilith.model.columns.arrow import is_list, plain
+from trilith.model.columns.missing import USUAL
+from trilith.model.columns.numbers import numbers_of
+from trilith.model.labeling.labels import binary_labels
 from trilith.model.loss import LOSSES
-from trilith.model.missing import USUAL
-from trilith.model.numbers import numbers_of
 from trilith.tools.init.columns import Profile
 from trilith.tools.init.event_time import times_in
 from trilith.tools.init.exploration import describes

@@ -31,15 +31,15 @@ from trilith.job.recipe.examples import event_time_of
 from trilith.job.schema.columns import named_columns
 from trilith.job.schema.document import ErrorLocations, url_or_path
 from trilith.job.schema.problems import did_you_mean
-from trilith.model.arrow import plain
-from trilith.model.event_time import EventTimeSpec
-from trilith.model.explode import LABEL
+from trilith.model.assembly.event_time import EventTimeSpec
+from trilith.model.assembly.explode import LABEL
+from trilith.model.columns.arrow import plain
+from trilith.model.columns.missing import USUAL_MISSING
+from trilith.model.columns.values import identifiers
 from trilith.model.features.rows import InputRows
+from trilith.model.features.slates import slate_keys
 from trilith.model.fids import column_fids
-from trilith.model.missing import USUAL_MISSING
 from trilith.model.recommender.events import EventWeights
-from trilith.model.slates import slate_keys
-from trilith.model.values import identifiers
 from trilith.ps.store.catalog import CheckpointCatalog
 from trilith.ps.store.opening import open_location
 from trilith.ps.store.retired import with_retired
@@ -53,7 +53,7 @@ if TYPE_CHECKING:
     from trilith.ingest.stream.events import EventChunk, Source
     from trilith.job.plan import Plan
     from trilith.job.schema.job_file import LoadedJob
-    from trilith.model.assemble import ExampleSpec
+    from trilith.model.assembly.assemble import ExampleSpec
 
 # The evenly spaced slices from which a column's kind is inferred, if its type does not tell.
 _SLICES, _SLICE_ROWS = 20, 1_000

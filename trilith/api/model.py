@@ -43,7 +43,7 @@ from trilith.job.opening.source import NoSource
 from trilith.job.planner import resolve
 from trilith.job.recipe.intercept import INTERCEPT
 from trilith.job.schema.problems import did_you_mean
-from trilith.model.event_time import OffsetClock
+from trilith.model.assembly.event_time import OffsetClock
 from trilith.serving.recommend.messages import recommend_request, similar_texts
 from trilith.tools.report import Run, render_page, run_page
 from trilith.tools.report.outcome import outcome

@@ -1,6 +1,8 @@
-"""Type aliases for NumPy arrays."""
+"""Type aliases for NumPy arrays, and the preparation of arrays for kernels."""
 
 from __future__ import annotations
+
+from typing import Any, TypeVar, cast
 
 import numpy as np
 import numpy.typing as npt
@@ -17,3 +19,28 @@ Bool = npt.NDArray[np.bool_]
 
 # An integer in a kernel. Numba treats these two types as one, but the type checker does not.
 Int = int | np.int64
+_Array = TypeVar("_Array", bound=npt.NDArray[Any])
+
+
+def for_kernel(array: _Array) -> _Array:
+    """Prepare an array for kernels that only read it, copying it if it is strided or unaligned.
+
+    Numba compiles each kernel again for strided, unaligned and read-only arrays. A read-only array is
+    therefore passed as a writable alias of the same memory, which keeps the original alive.
+    """
+    if not array.flags.carray:
+        array = cast("_Array", np.require(array, requirements=("C", "A")))
+        if not array.flags.writeable:
+            return cast("_Array", np.asarray(_Lent(array)))
+    return array
+
+
+class _Lent:
+    """A wrapper that exposes a read-only array's memory as writable, and keeps the array alive."""
+
+    __slots__ = ("__array_interface__", "_owner")
+
+    def __init__(self, array: npt.NDArray[Any]) -> None:
+        self._owner = array
+        address, _ = array.__array_interface__["data"]
+        self.__array_interface__ = {**array.__array_interface__, "data": (address, False)}

@@ -259,7 +259,7 @@ def tail(
     """
     with exit_codes(str(path)):
         from trilith.ingest.sources.log_source import LogSource
-        from trilith.model.packed import unpacked
+        from trilith.model.columns.packed import unpacked
 
         # Open without following first, because following would create a missing log.
         source = LogSource(path, follow=False)

@@ -230,7 +230,7 @@ def _values(plan: Plan, example: Mapping[str, FeatureValue]) -> dict[str, str]:
 
 
 def _computed(plan: Plan, example: Mapping[str, FeatureValue]) -> dict[str, FeatureValue]:
-    from trilith.model.values import python_value
+    from trilith.model.columns.values import python_value
     from trilith.serving.predict.inputs import input_fields
     from trilith.serving.predict.query import QueryRules, read_query
     from trilith.serving.requests import named_request

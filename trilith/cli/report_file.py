@@ -61,7 +61,7 @@ class ReportFile:
         """Write the run's HTML report and print its path. `found` holds the results from outcome()."""
         import yaml
 
-        from trilith.model.event_time import OffsetClock
+        from trilith.model.assembly.event_time import OffsetClock
         from trilith.tools.report import Run, run_page
 
         if self._document is None or metrics.is_empty:

@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from trilith.base.clock import Clock
     from trilith.job import LoadedJob
     from trilith.job.plan import Plan
-    from trilith.model.assemble import ExampleSpec
+    from trilith.model.assembly.assemble import ExampleSpec
     from trilith.serving.prediction import Prediction
     from trilith.tools.scoring.score import ScoreCounts
     from trilith.tools.scoring.scorers import Scorer

@@ -10,8 +10,8 @@ import numpy as np
 
 from trilith.ingest.sources.log_source import LogSource
 from trilith.ingest.stream.events import COUNTER, NOT, SHOWN, counted_as
+from trilith.model.columns.numbers import numbers_of
 from trilith.model.fids import fid
-from trilith.model.numbers import numbers_of
 from trilith.ps.optimizers import BASE_RATE, RunningMean
 from trilith.ps.state.counters import total_counts
 from trilith.ps.store.catalog import CheckpointCatalog
@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from pathlib import Path
 
     from trilith.job.plan import Plan
-    from trilith.ps.shard import Shard
+    from trilith.ps.shard.shard import Shard
     from trilith.ps.stream import Positions
 
 

@@ -6,8 +6,8 @@ from typing import IO, TYPE_CHECKING, Any, cast
 
 import pyarrow as pa
 
-from trilith.model.arrow import plain
-from trilith.model.values import unified
+from trilith.model.columns.arrow import plain
+from trilith.model.columns.values import unified
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence

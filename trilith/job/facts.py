@@ -12,9 +12,9 @@ from trilith.model.features.statistic import Statistic
 from trilith.model.recommender.exposure import ARRIVALS, OUTCOMES, PAGE_ITEMS, VIEWS
 from trilith.model.recommender.tables import ITEMS, NEIGHBORS, SEEN, USERS
 from trilith.ps.admission import AdmitAfter, AdmitWithProbability
-from trilith.ps.inspection import describe_optimizer
 from trilith.ps.kernels import index
 from trilith.ps.kernels.layout import row_layout
+from trilith.ps.shard.inspection import describe_optimizer
 from trilith.ps.state.names import name_tables_in
 
 if TYPE_CHECKING:

@@ -74,7 +74,7 @@ class ModelRecipe(Struct, frozen=True):
 
     initial_bias: The log-odds at which predictions start, or None to follow the mean label.
     pairs: The number of pairs of features whose labels are counted, or None without pair counts.
-    labels: The encoding of each binary label column whose first records showed one (model.labels).
+    labels: The encoding of each binary label column whose first records showed one (model.labeling.labels).
     """
 
     version: int = VERSION

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 
 from trilith.job.model_recipe import ModelRecipe
 from trilith.job.schema.operator_sections import ClusterSection
-from trilith.ps.buckets import specs_by_shard
+from trilith.ps.shard.buckets import specs_by_shard
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -23,9 +23,9 @@ if TYPE_CHECKING:
     from trilith.job.model_recipe import TrainingMode
     from trilith.job.schema.operator_sections import AdminSection, StatusPageSection
     from trilith.job.schema.train_section import TrainSection
-    from trilith.model.assemble import ExampleSpec
+    from trilith.model.assembly.assemble import ExampleSpec
     from trilith.model.model import Model
-    from trilith.ps.shard import ShardSpec
+    from trilith.ps.shard.shard import ShardSpec
     from trilith.ps.store.definition import Definition
     from trilith.ps.store.description import ModelDescription
     from trilith.ps.store.serving_record import ModelSource

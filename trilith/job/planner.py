@@ -59,11 +59,11 @@ from trilith.job.schema.compatibility import require, setting_warnings
 from trilith.job.schema.document import ErrorLocations
 from trilith.job.schema.event_source import FilesSource
 from trilith.job.schema.sources import CsvSource, TsvSource
-from trilith.model.assemble import ExampleSpec
-from trilith.model.event_time import OffsetClock
+from trilith.model.assembly.assemble import ExampleSpec
+from trilith.model.assembly.event_time import OffsetClock
 from trilith.model.features import describe_features
-from trilith.model.platt import SCALING
-from trilith.model.tiers import BASE
+from trilith.model.stages.platt import SCALING
+from trilith.model.stages.tiers import BASE
 from trilith.ps.store.definition import Definition
 from trilith.worker.metrics.earnings import columns_of
 
@@ -76,8 +76,8 @@ if TYPE_CHECKING:
     from trilith.job.opening.runtime import ProcessCounts
     from trilith.job.plan import TrainedModel
     from trilith.job.schema.job_file import LoadedJob
-    from trilith.model.served_scores import ServedScores
-    from trilith.ps.shard import ShardSpec
+    from trilith.model.assembly.served_scores import ServedScores
+    from trilith.ps.shard.shard import ShardSpec
     from trilith.ps.store.serving_record import ModelSource
     from trilith.serving.server.served_models import FollowedModel
     from trilith.worker.metrics.spec import MetricsSpec

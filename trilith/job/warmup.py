@@ -17,24 +17,24 @@ from trilith.ingest.errors import SourceError
 from trilith.ingest.sources.id_fields import warm_up_id_fields
 from trilith.ingest.sources.ordered import OrderedReader
 from trilith.ingest.stream.events import DEFAULT_CHUNK_ROWS, live
-from trilith.model.assemble import select
+from trilith.model.assembly.assemble import select
 from trilith.model.batch import Batch, FidColumn
 from trilith.model.errors import FeatureError
+from trilith.model.features.lookup import LookupBuilder
 from trilith.model.features.vector import EncodedText, Vector
-from trilith.model.lookup import LookupBuilder
 from trilith.model.models.mlp import warm_up_layers
 from trilith.model.pipeline import Pipeline
 from trilith.model.recommender.clicks import CLICKS
 from trilith.model.recommender.exposure import Exposure
-from trilith.model.retrieval_logs import retrieval_logs
-from trilith.model.stacking import stacking_of
-from trilith.ps.buckets import specs_by_shard
+from trilith.model.recommender.retrieval_logs import retrieval_logs
+from trilith.model.stages.stacking import stacking_of
 from trilith.ps.client import RoutingClient
-from trilith.ps.delay import warm_up_compensation
 from trilith.ps.messages import Push
 from trilith.ps.optimizers.stacking import warm_up_stacking
 from trilith.ps.server.warmup import synthetic_fids
-from trilith.ps.shard import Shard
+from trilith.ps.shard.buckets import specs_by_shard
+from trilith.ps.shard.delay import warm_up_compensation
+from trilith.ps.shard.shard import Shard
 from trilith.ps.state.tables import keep_embeddings
 from trilith.ps.stream import Span
 from trilith.worker.frozen_model import FrozenModel
@@ -51,7 +51,7 @@ if TYPE_CHECKING:
     from trilith.job.plan import Plan
     from trilith.model.features import FeatureLayout
     from trilith.model.recommender.impressions import ImpressionReader
-    from trilith.ps.shard_spec import ShardSpec
+    from trilith.ps.shard.spec import ShardSpec
     from trilith.worker.learners import Learner
     from trilith.worker.metrics.spec import MetricsSpec
 

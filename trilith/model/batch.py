@@ -84,7 +84,7 @@ class FidColumn:
 class ColumnSlices(Mapping[str, FidColumn]):
     """Views of the same range of examples in each of a larger batch's columns, which are made on first use.
 
-    Per-example training reads the columns of `whole` directly (model.flatten), and so makes no views.
+    Per-example training reads the columns of `whole` directly (model.features.flatten), and so makes no views.
     """
 
     __slots__ = ("_views", "rows", "whole", "whole_size")
@@ -129,7 +129,7 @@ class Batch:
     ingest_us: The time at which the batch was read.
     names: The original ID strings, for features that store them.
     exact: The unrounded values of FeatureSpec.filtered_numbers, complex128[size, k].
-    ranks: The rank of each example's partition (ps.event_order), int64[size]. Defaults to 0.
+    ranks: The rank of each example's partition (ps.state.event_order), int64[size]. Defaults to 0.
     served: The predictions that were served before the labels arrived, shaped like `labels`; NaN if unknown.
     hashes: The hashes by which the metrics detect copies of a row (worker.metrics.repeats), uint64[size].
     repeats: A mask of the examples that were trained on before, if any. They update no output stage.

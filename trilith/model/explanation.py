@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Protocol
 
 import numpy as np
 
-from trilith.model.assemble import select
+from trilith.model.assembly.assemble import select
 from trilith.model.batch import FidColumn, Inputs, Lookup
 from trilith.model.errors import ModelError
 from trilith.model.fids import IDENTITY_BITS, IDENTITY_MASK

@@ -1,12 +1,12 @@
 """Feature IDs (fids): 64-bit keys with a 16-bit slot for the feature and a 48-bit identity for the value.
 
-The identity (the low bits) depends only on the value's canonical string (model.canonical), not on its type:
+The identity (the low bits) depends only on the value's canonical string (model.columns.canonical), not on its type:
 
 - An integer i with 0 <= i < 2^48 is its own identity. Other signed or unsigned 64-bit integers use xxh3_64 of
   their 8 little-endian bytes (two's complement).
 - Strings such as "12", "-7" and "12.0" count as integers, but "012", "+12" and " 12" do not. Integers beyond
   64 bits count as strings.
-- Null, the empty string and missing-value markers (model.missing) use the hash of no bytes.
+- Null, the empty string and missing-value markers (model.columns.missing) use the hash of no bytes.
 - Other strings use xxh3_64 of their UTF-8 bytes.
 
 Hashes are truncated to their low 48 bits.
@@ -22,16 +22,16 @@ import pyarrow as pa
 import pyarrow.types as pt
 from xxhash import xxh3_64_intdigest
 
-from trilith.model.arrow import dictionary, filled_words, nulls, take, text_buffers
-from trilith.model.canonical import BOOLEANS, canonical_text, is_integer_text, text_of
+from trilith.model.columns.arrow import dictionary, filled_words, nulls, take, text_buffers
+from trilith.model.columns.canonical import BOOLEANS, canonical_text, is_integer_text, text_of
+from trilith.model.columns.missing import PLACEHOLDERS, USUAL_MISSING
 from trilith.model.errors import FeatureError
 from trilith.model.kernels.fids import ALIAS_SLOTS, fids_of_texts, fids_of_words
-from trilith.model.missing import PLACEHOLDERS, USUAL_MISSING
 
 if TYPE_CHECKING:
     from trilith.base.arrays import I64, U64, Bool
-    from trilith.model.arrow import Column
-    from trilith.model.missing import MissingTexts
+    from trilith.model.columns.arrow import Column
+    from trilith.model.columns.missing import MissingTexts
 
 IDENTITY_BITS = 48
 IDENTITY_MASK = (1 << IDENTITY_BITS) - 1
@@ -77,7 +77,7 @@ def integer_fids(prefix: np.uint64, words: I64) -> U64:
 def column_fids(prefix: np.uint64, column: Column, missing: MissingTexts = USUAL_MISSING) -> U64:
     """Return the feature IDs (uint64[n]) of an integer, string, dictionary or null column.
 
-    prefix: The slot's prefix. Convert other column types with model.values.identifiers first.
+    prefix: The slot's prefix. Convert other column types with model.columns.values.identifiers first.
     """
     kind = column.type
     if pt.is_integer(kind):

@@ -54,7 +54,7 @@ class Loss:
     of_numbers, is_of_amounts: Whether labels are numeric, and whether they must be non-negative.
     variable: The name of the dense variable with the label statistics (count, mean and any extra value),
         which methods receive as `known`. Weights only transfer between losses with the same variable.
-    heads: The label names of a multi-task model (model.heads).
+    heads: The label names of a multi-task model (model.labeling.heads).
     link: The function that converts a prediction to a logit. largest_label: The limit that float32 allows.
     """
 

@@ -10,7 +10,7 @@ if TYPE_CHECKING:
 
     from trilith.base.arrays import F32
     from trilith.model.batch import Gradients, Inputs
-    from trilith.ps.dense import Parts
+    from trilith.ps.dense.spec import Parts
     from trilith.ps.optimizers import Optimizer
 
 # Dense variables with this name prefix are pushed as values, not as gradients.

@@ -11,20 +11,20 @@ from typing import TYPE_CHECKING, cast
 
 import numpy as np
 
-from trilith.model.assemble import select
+from trilith.model.assembly.assemble import select
 from trilith.model.batch import Gradients, Inputs
 from trilith.model.features import FeatureLayout
-from trilith.model.floor import FloorStage
-from trilith.model.label_outliers import extremes_shapes
+from trilith.model.labeling.outliers import extremes_shapes
 from trilith.model.model import LayeredModel
 from trilith.model.models.bfloat16 import training_products
 from trilith.model.models.linear import LINEAR
-from trilith.model.normalised import BaseRate, Normaliser
-from trilith.model.platt import CalibrationStage
+from trilith.model.models.scratch import SavedForward
 from trilith.model.products import FLOAT32, Products
-from trilith.model.scratch import SavedForward
-from trilith.model.stacking import NumericStackingStage, StackingStage, StatisticsFilter
-from trilith.model.stage import (
+from trilith.model.stages.floor import FloorStage
+from trilith.model.stages.normalized import BaseRate, Normaliser
+from trilith.model.stages.platt import CalibrationStage
+from trilith.model.stages.stacking import NumericStackingStage, StackingStage, StatisticsFilter
+from trilith.model.stages.stage import (
     InputStage,
     LabelStage,
     OffsetStage,
@@ -32,14 +32,14 @@ from trilith.model.stage import (
     PipelineSpec,
     Stage,
 )
-from trilith.model.tiers import BaseModelStage
+from trilith.model.stages.tiers import BaseModelStage
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Container, Mapping, Sequence
 
     from trilith.base.arrays import F32
     from trilith.model.batch import Batch
-    from trilith.model.candidates import Candidates
+    from trilith.model.features.candidates import Candidates
     from trilith.model.graph import GraphInputs, Value
     from trilith.model.model import DenseShape, Layered, Model
 

@@ -12,9 +12,9 @@ import numpy as np
 import torch
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 
+from trilith.base.arrays import for_kernel
 from trilith.base.errors import SpecError
 from trilith.ps.gradients import check_gradient
-from trilith.ps.table.arrays import for_kernel
 from trilith.torch.hinted import Total, merged, summed
 from trilith.torch.optimizers import matching_optimizer, usable_rate
 from trilith.torch.torch_private import as_plain_tensors, clear_grad, pre_hooks, was_modified

@@ -12,9 +12,9 @@ import numpy as np
 from trilith.base.errors import SpecError, TableFullError
 from trilith.ps.admission import AdmitAfter
 from trilith.ps.block.block import FilterDelta, TableDelta
-from trilith.ps.initializers import Initializer
 from trilith.ps.optimizers import Sgd, optimizer_from_mapping
 from trilith.ps.optimizers.initial_state import initial_state
+from trilith.ps.optimizers.initializers import Initializer
 from trilith.ps.table import SlotPolicy, Table, TableSpec
 from trilith.torch import hinted
 from trilith.torch.ids import common_type

@@ -3,7 +3,7 @@
 from typing import Annotated, Literal
 
 from trilith.base.section import NO_KEYS, Duration, Text, at_most, key, section
-from trilith.model.checks import ColumnCheckSection
+from trilith.model.assembly.checks import ColumnCheckSection
 
 
 @section

@@ -12,10 +12,10 @@ from trilith.ingest.joiner.keys import hashes_of
 from trilith.ingest.joiner.records import AFTER_ALL, event_times
 from trilith.ingest.joiner.spec import CORRECTS, ITEM, REQUEST, TIME
 from trilith.ingest.stream.events import only_counted
-from trilith.model.arrow import dictionary
+from trilith.model.columns.arrow import dictionary
+from trilith.model.columns.values import identifiers
 from trilith.model.fids import column_fids
 from trilith.model.recommender.logged import CATALOG, SOURCE, WAIT
-from trilith.model.values import identifiers
 from trilith.worker.metrics import traffic
 from trilith.worker.metrics.distinct import DistinctCount
 from trilith.worker.metrics.reach import Reach, numbers_in

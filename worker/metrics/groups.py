@@ -9,8 +9,8 @@ import numpy.typing as npt
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from trilith.model.arrow import Lists, is_list, lists_of, plain
-from trilith.model.values import texts
+from trilith.model.columns.arrow import Lists, is_list, lists_of, plain
+from trilith.model.columns.values import texts
 from trilith.worker.errors import MetricsError
 from trilith.worker.metrics.number_sums import NumberSums
 from trilith.worker.metrics.sums import ScoreSums
@@ -120,7 +120,7 @@ class GroupedSums:
 def encode(keys: GroupKeys) -> tuple[list[str], I64]:
     """Return the distinct values as strings, and each example's index into them as int64[n].
 
-    Strings are canonical (model.canonical), so a value has one name in all file formats. A list becomes one
+    Strings are canonical (model.columns.canonical), so a value has one name in all file formats. A list becomes one
     joined value, so that an odd record cannot stop the stream.
     """
     if isinstance(keys, pa.Array):

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from trilith.model.slates import are_adjacent, run_bounds, slate_starts
+from trilith.model.features.slates import are_adjacent, run_bounds, slate_starts
 from trilith.ps.kernels.counters import LAST, TICK_S, add_counters, counter_layout
 from trilith.worker.errors import MetricsError
 from trilith.worker.kernels.popularity import BINS, find_rows, score_by_clicks

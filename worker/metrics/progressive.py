@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any, Self
 
 import numpy as np
 
-from trilith.model.slates import SLATE_REACH
+from trilith.model.features.slates import SLATE_REACH
 from trilith.worker.errors import MetricsError
 from trilith.worker.metrics.earnings import Earnings
 from trilith.worker.metrics.freshness import FreshnessMetrics

@@ -11,10 +11,10 @@ import numpy as np
 from trilith.ingest.joiner.keys import hashes_of
 from trilith.ingest.joiner.records import AFTER_ALL, event_times
 from trilith.ingest.joiner.spec import ITEM
-from trilith.model.arrow import dictionary
-from trilith.model.numbers import numbers_of
+from trilith.model.columns.arrow import dictionary
+from trilith.model.columns.numbers import numbers_of
+from trilith.model.columns.values import texts
 from trilith.model.recommender.logged import CATALOG, SOURCE, WAIT
-from trilith.model.values import texts
 
 if TYPE_CHECKING:
     from collections.abc import Mapping

@@ -1,4 +1,4 @@
-"""Split a worker's stream at the boundaries of the time windows that all workers share (ps.alignment)."""
+"""Split a worker's stream at the boundaries of the time windows that all workers share (ps.shard.alignment)."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Generator, Iterator, Sequence
 
     from trilith.base.arrays import F64, I64
-    from trilith.ps.alignment import Window
+    from trilith.ps.shard.alignment import Window
     from trilith.worker.stream.batching import Sizes
     from trilith.worker.stream.micro_batch import MicroBatch
 

@@ -9,9 +9,9 @@ import numpy as np
 
 from trilith.ingest.stream.events import close_stream
 from trilith.ingest.stream.hashing import uniform
-from trilith.model.assemble import concatenated, select
-from trilith.model.label_outliers import are_gross
-from trilith.model.sample_weights import LARGEST_COUNT
+from trilith.model.assembly.assemble import concatenated, select
+from trilith.model.labeling.outliers import are_gross
+from trilith.model.labeling.sample_weights import LARGEST_COUNT
 from trilith.ps.stream import Span
 
 if TYPE_CHECKING:
@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 
     from trilith.base.arrays import F32, I64, U64
     from trilith.model.batch import Batch
-    from trilith.model.sample_weights import WeightSpec
+    from trilith.model.labeling.sample_weights import WeightSpec
     from trilith.worker.stream.preparation import Prepared
 
     # The offsets of a block's rows, their weights in metrics and in training (float32[2, n]), and the rows

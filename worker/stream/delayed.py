@@ -28,7 +28,7 @@ from trilith.ingest.sources.passes import LABELS, name_in_pass, name_in_source, 
 from trilith.ingest.stream.event_times import BEFORE_ALL, TimedChunk
 from trilith.ingest.stream.events import EventChunk, lost_chunks, reject_rows, replaced
 from trilith.ingest.stream.hashing import mixed
-from trilith.model.slates import is_in_slate
+from trilith.model.features.slates import is_in_slate
 from trilith.ps.stream import Span, oldest
 from trilith.worker.stream.reader import StreamReader
 from trilith.worker.stream.slates import cuts_of
@@ -40,8 +40,8 @@ if TYPE_CHECKING:
 
     from trilith.base.arrays import I32, I64, U64, Bool
     from trilith.ingest.stream.events import Source
-    from trilith.model.event_time import EventTimeSpec, OffsetClock
-    from trilith.model.label_delay import LabelDelay
+    from trilith.model.assembly.event_time import EventTimeSpec, OffsetClock
+    from trilith.model.assembly.label_delay import LabelDelay
     from trilith.ps.stream import Spans
     from trilith.worker.stream.micro_batch import MicroBatch
     from trilith.worker.stream.slates import SlateKeys

@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 from typing import TYPE_CHECKING
 
-from trilith.model.computed import nondeterminism_warning, nondeterministic_columns
+from trilith.model.columns.computed import nondeterminism_warning, nondeterministic_columns
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator

@@ -14,9 +14,9 @@ import numpy as np
 from xxhash import xxh3_64_intdigest
 
 from trilith.ingest.stream.hashing import mixed
+from trilith.model.columns.missing import USUAL_MISSING
+from trilith.model.columns.values import identifiers
 from trilith.model.fids import column_fids, is_anonymous
-from trilith.model.missing import USUAL_MISSING
-from trilith.model.values import identifiers
 from trilith.ps.merge_rules import Overwrite
 from trilith.ps.messages import StateUpdate
 from trilith.ps.state.tables import state_table
@@ -25,8 +25,8 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
     from trilith.base.arrays import F32, I64, U32, U64, Bool
+    from trilith.model.columns.missing import MissingTexts
     from trilith.model.features.enricher import Pull
-    from trilith.model.missing import MissingTexts
     from trilith.ps.table.spec import TableSpec
     from trilith.worker.stream.micro_batch import MicroBatch
 

@@ -12,7 +12,7 @@ import numpy as np
 from xxhash import xxh3_64_intdigest
 
 from trilith.ingest.stream.hashing import mixed, uniform
-from trilith.model.assemble import select
+from trilith.model.assembly.assemble import select
 
 if TYPE_CHECKING:
     from trilith.base.arrays import I64, U64

@@ -21,13 +21,13 @@ from trilith.ingest.stream.events import (
     only_counted,
     replaced,
 )
-from trilith.model.assemble import concatenated, select
-from trilith.model.event_time import OffsetClock
-from trilith.model.names import id_texts
-from trilith.model.numbers import numbers_of
+from trilith.model.assembly.assemble import concatenated, select
+from trilith.model.assembly.event_time import OffsetClock
+from trilith.model.columns.numbers import numbers_of
+from trilith.model.columns.values import shown
+from trilith.model.features.id_names import id_texts
+from trilith.model.features.slates import are_adjacent
 from trilith.model.recommender.events import EventWeights
-from trilith.model.slates import are_adjacent
-from trilith.model.values import shown
 from trilith.worker.metrics.repeats import row_hashes
 from trilith.worker.stream.delayed import Arrivals, is_labeled
 from trilith.worker.stream.negatives import sampled
@@ -39,11 +39,11 @@ if TYPE_CHECKING:
 
     from trilith.base.arrays import F32, F64, I64, U64, Bool
     from trilith.base.clock import Clock
-    from trilith.model.assemble import BadRow, ExampleSpec
+    from trilith.model.assembly.assemble import BadRow, ExampleSpec
+    from trilith.model.assembly.catalog_updates import UpdateRule
+    from trilith.model.assembly.explode import ExplodeSpec
+    from trilith.model.assembly.label_delay import LabelDelay
     from trilith.model.batch import Batch, IdTexts, Lookup
-    from trilith.model.catalog_updates import UpdateRule
-    from trilith.model.explode import ExplodeSpec
-    from trilith.model.label_delay import LabelDelay
     from trilith.worker.stream.event_keys import EventKeys, UniqueEvents
     from trilith.worker.stream.micro_batch import MicroBatch
 
@@ -55,7 +55,7 @@ class CountedExamples(NamedTuple):
 
     batch: Their features. groups: Their slate numbers. places: Their indices in the stream.
     learned: Each training example's index in `batch`, or -1 if already counted. None means the same order.
-    numbers: The values whose means are tracked (model.assemble), if any.
+    numbers: The values whose means are tracked (model.assembly.assemble), if any.
     views: A mask of the rows that count as impressions, or None for all. The others count only outcomes.
     stores: A mask of the rows whose attributes are stored, or None for those of `views`.
     is_late: Whether the stored state may include later events, so that no example may use it.

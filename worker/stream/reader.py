@@ -27,7 +27,7 @@ from trilith.ingest.stream.events import (
     preview,
     replaced,
 )
-from trilith.model.event_time import OffsetClock
+from trilith.model.assembly.event_time import OffsetClock
 from trilith.ps.stream import oldest
 from trilith.worker.stream.aligned import TICKS_PER_PASS, BatchingRules, aligned
 from trilith.worker.stream.batching import batches, batches_of_slates
@@ -43,7 +43,7 @@ if TYPE_CHECKING:
     from trilith.base.clock import Clock
     from trilith.ingest.stream.event_times import TimedChunk
     from trilith.ingest.stream.events import EventChunk, LiveSource, Source
-    from trilith.model.event_time import EventTimeSpec
+    from trilith.model.assembly.event_time import EventTimeSpec
     from trilith.ps.stream import Positions
     from trilith.worker.stream.aligned import Windows
     from trilith.worker.stream.batching import Sizes

@@ -15,7 +15,7 @@ from xxhash import xxh3_64_intdigest
 
 from trilith.ingest.errors import SourceError, SourceSpecError
 from trilith.ingest.stream.events import close_stream
-from trilith.model.assemble import concatenated
+from trilith.model.assembly.assemble import concatenated
 from trilith.ps.stream import Span
 
 if TYPE_CHECKING:

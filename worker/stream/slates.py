@@ -11,7 +11,7 @@ import numpy as np
 
 from trilith.ingest.errors import SourceError
 from trilith.ingest.stream.events import close_stream
-from trilith.model.slates import SLATE_REACH, slate_starts
+from trilith.model.features.slates import SLATE_REACH, slate_starts
 from trilith.worker.stream.micro_batch import joined
 
 if TYPE_CHECKING:
@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from trilith.base.arrays import I64, U64
     from trilith.worker.stream.micro_batch import MicroBatch
 
-    # Returns a key for each record; see model.slates.slate_keys.
+    # Returns a key for each record; see model.features.slates.slate_keys.
     SlateKeys = Callable[[pa.RecordBatch], U64]
 
 logger = logging.getLogger(__name__)

@@ -21,7 +21,7 @@ from trilith.job.opening.checkpoint_model import read_model
 from trilith.job.opening.source import NoSource
 from trilith.job.planner import resolve
 from trilith.job.schema.compatibility import require
-from trilith.model.canonical import canonical_text
+from trilith.model.columns.canonical import canonical_text
 from trilith.model.errors import ModelError
 from trilith.model.graph import GraphInputs
 from trilith.model.pipeline import Pipeline

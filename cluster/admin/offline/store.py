@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from trilith.base.clock import Clock
     from trilith.cluster.admin.offline.reports import VerifyReport
     from trilith.cluster.coordinator.reports import Checkpoint, PruneReport, ReshardReport
-    from trilith.ps.row_order import RowOrder
+    from trilith.ps.block.row_order import RowOrder
     from trilith.ps.status import InspectedRow, InspectedSlot
     from trilith.ps.store.diff import CheckpointDiff
     from trilith.ps.store.lease_record import LeaseHolder, LeaseRecord

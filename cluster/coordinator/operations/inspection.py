@@ -9,15 +9,15 @@ import numpy as np
 
 from trilith.base.errors import ShardUnavailableError
 from trilith.cluster.coordinator.operation_tracker import NO_REPORTER
-from trilith.ps.buckets import bucket_of, even_shard_map
-from trilith.ps.row_order import order_key
+from trilith.ps.block.row_order import order_key
+from trilith.ps.shard.buckets import bucket_of, even_shard_map
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
     from trilith.cluster.coordinator.context import CoordinatorContext
     from trilith.cluster.coordinator.operation_tracker import WaitReporter
-    from trilith.ps.row_order import RowOrder
+    from trilith.ps.block.row_order import RowOrder
     from trilith.ps.server.port import ShardPort
     from trilith.ps.status import InspectedRow, InspectedSlot, TableStatus
 

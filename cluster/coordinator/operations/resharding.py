@@ -18,9 +18,9 @@ from trilith.cluster.coordinator.operations.snapshot import (
 )
 from trilith.cluster.coordinator.reports import ReshardReport
 from trilith.ps.block.block import Cursor
-from trilith.ps.buckets import MAX_SHARDS
-from trilith.ps.routing_table import Leader
+from trilith.ps.net.routing_table import Leader
 from trilith.ps.server.port import LOAD_S
+from trilith.ps.shard.buckets import MAX_SHARDS
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -31,7 +31,7 @@ if TYPE_CHECKING:
     from trilith.cluster.coordinator.coordinator import Coordinator
     from trilith.cluster.coordinator.fleet import ShardInstance
     from trilith.cluster.coordinator.operation_tracker import WaitReporter
-    from trilith.ps.shard_spec import ShardSpec
+    from trilith.ps.shard.spec import ShardSpec
     from trilith.ps.store.manifest import Manifest, ShardChain
 
 # Machines may have to be started for the new shards.

@@ -29,8 +29,8 @@ if TYPE_CHECKING:
     from trilith.cluster.fleet.job_processes import AppendRecords
     from trilith.job.plan import Plan
     from trilith.ps.net.feed import Connect
-    from trilith.ps.routing_table import Leader
-    from trilith.ps.shard_spec import ShardSpec
+    from trilith.ps.net.routing_table import Leader
+    from trilith.ps.shard.spec import ShardSpec
     from trilith.ps.store.tasks import RunTasks
     from trilith.ps.stream import Positions
     from trilith.serving.heartbeat import DesiredReplicaState, ReplicaCoordination, ReplicaHeartbeat

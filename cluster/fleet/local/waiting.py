@@ -31,7 +31,7 @@ from trilith.job.opening.checkpoint_model import load_checkpoint
 from trilith.job.plan import TrainedModel
 from trilith.model.errors import ModelError
 from trilith.ps.net.feed_store import StoredBlocks
-from trilith.ps.routing_table import RoutingTable
+from trilith.ps.net.routing_table import RoutingTable
 from trilith.ps.store.catalog import CheckpointCatalog
 from trilith.ps.store.inventory import age_order
 from trilith.ps.store.lease import current_holder
@@ -54,7 +54,7 @@ if TYPE_CHECKING:
     from trilith.ps.block.block import Cursor
     from trilith.ps.net.feed import Connect
     from trilith.ps.net.feed_source import BlockSource
-    from trilith.ps.routing_table import Leader
+    from trilith.ps.net.routing_table import Leader
     from trilith.ps.store.manifest import Manifest
     from trilith.serving.heartbeat import ReplicaCoordination, ReplicaHeartbeat
     from trilith.serving.replica_process import ReplicaProcess

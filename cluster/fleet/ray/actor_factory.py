@@ -43,7 +43,7 @@ if TYPE_CHECKING:
     from trilith.cluster.fleet.ray.shipping import Shipped
     from trilith.job.plan import Plan, TrainedModel
     from trilith.ps.net.access import DataAccess
-    from trilith.ps.routing_table import Leader
+    from trilith.ps.net.routing_table import Leader
     from trilith.serving.config import ServingConfig
     from trilith.serving.replica_process import ReplicaProcess
     from trilith.worker.loop import WorkerLoop

@@ -14,9 +14,9 @@ if TYPE_CHECKING:
     from ray.actor import ActorHandle
 
     from trilith.ps.block.block import Cursor
-    from trilith.ps.row_order import RowOrder
+    from trilith.ps.block.row_order import RowOrder
     from trilith.ps.server.port import RolledBack, SavedBlock, ShardServerStatus
-    from trilith.ps.shard_spec import ShardSpec
+    from trilith.ps.shard.spec import ShardSpec
     from trilith.ps.status import InspectedRow, InspectedSlot, TableStatus
     from trilith.ps.store.manifest import Manifest
 

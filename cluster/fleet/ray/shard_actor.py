@@ -14,7 +14,7 @@ from trilith.ps.server.warmup import warm_up
 
 if TYPE_CHECKING:
     from trilith.ps.actor import ShardActorSpec
-    from trilith.ps.shard_spec import ShardSpec
+    from trilith.ps.shard.spec import ShardSpec
 
 
 class JobShardActor(ShardActor):

@@ -33,7 +33,7 @@ if TYPE_CHECKING:
     from collections.abc import Mapping
 
     from trilith.cluster.coordinator.reports import Pausable
-    from trilith.ps.row_order import RowOrder
+    from trilith.ps.block.row_order import RowOrder
     from trilith.ps.store.manifest import Skips
     from trilith.ps.store.serving_record import ModelSource
 

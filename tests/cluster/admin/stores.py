@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 
 from tests.ps.store.models import TABLES, commit, push, specs
 from trilith.base.clock import SystemClock
-from trilith.ps.shard import Shard
+from trilith.ps.shard.shard import Shard
 from trilith.ps.store.description import describe
 from trilith.ps.store.lease import acquire_lease
 from trilith.ps.store.lease_record import LeaseHolder

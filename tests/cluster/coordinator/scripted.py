@@ -27,7 +27,7 @@ from trilith.cluster.coordinator.parallelism import Parallelism
 from trilith.cluster.coordinator.store import NoStore
 from trilith.job.schema.train_section import TrainSection
 from trilith.ps.block.block import Cursor
-from trilith.ps.routing_table import Leader
+from trilith.ps.net.routing_table import Leader
 from trilith.ps.server.port import ShardServerStatus
 from trilith.ps.status import ReplicaStatus
 from trilith.ps.store.settings import StoreSection

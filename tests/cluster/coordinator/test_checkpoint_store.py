@@ -25,7 +25,7 @@ from trilith.cluster.coordinator.last_checkpoint import LastCheckpoint
 from trilith.cluster.coordinator.operation_tracker import NO_REPORTER
 from trilith.ingest.sources.passes import name_in_pass
 from trilith.ps.block.block import Cursor
-from trilith.ps.shard_spec import ShardSpec
+from trilith.ps.shard.spec import ShardSpec
 from trilith.ps.store.lease import StoreLease
 from trilith.ps.store.manifest import ShardChain
 from trilith.ps.store.settings import StoreSection

@@ -17,7 +17,7 @@ from trilith.base.errors import (
     StoreInUseError,
     StoreUnavailableError,
 )
-from trilith.ps.shard_spec import ShardSpec
+from trilith.ps.shard.spec import ShardSpec
 from trilith.ps.store.catalog import CheckpointCatalog
 from trilith.ps.store.lease import StoreLease
 from trilith.ps.store.resume import ResumeSpec

@@ -5,11 +5,12 @@ from __future__ import annotations
 import sys
 from contextlib import contextmanager
 from dataclasses import replace
+from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from tests.faults.marks import ROOT, Mark, marks_in
+from tests.faults.marks import Mark, marks_in
 from tests.simulation.scheduler import Process
 from tests.simulation.stream import specs_for
 from trilith.cluster.coordinator.coordinator import Coordinator
@@ -30,7 +31,7 @@ def contains(code: CodeType, mark: Mark) -> bool:
 
 def needs_no_standby(operation: str, mark: Mark) -> bool:
     """Return whether the step is the checkpoint of a failover, which is skipped if a standby has caught up."""
-    line = (ROOT / mark.file).read_text().splitlines()[mark.line - 1]
+    line = Path(mark.source).read_text().splitlines()[mark.line - 1]
     return operation == "failover" and "checkpoints.commit" in line
 
 

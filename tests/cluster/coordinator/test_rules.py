@@ -39,9 +39,9 @@ from trilith.cluster.coordinator.skip_ranges import skips_from, skips_since
 from trilith.cluster.coordinator.status import job_status, standby_faults
 from trilith.cluster.coordinator.supervisor import Supervisor
 from trilith.ingest.sources.passes import name_in_pass
-from trilith.model.event_time import OffsetClock
+from trilith.model.assembly.event_time import OffsetClock
 from trilith.ps.block.block import Cursor
-from trilith.ps.shard_spec import ShardSpec
+from trilith.ps.shard.spec import ShardSpec
 from trilith.ps.status import ShardStatus
 from trilith.ps.store.description import ModelDescription
 from trilith.ps.store.inventory import Inventory

@@ -16,7 +16,7 @@ from trilith.ingest.events_service.client import EventsClient
 from trilith.ingest.events_service.payload import read_records
 from trilith.ingest.events_service.server import EventsServer
 from trilith.ingest.sources.log_source import LogSource
-from trilith.model.event_time import EventTimeSpec
+from trilith.model.assembly.event_time import EventTimeSpec
 from trilith.model.features.rows import InputRows
 
 if TYPE_CHECKING:

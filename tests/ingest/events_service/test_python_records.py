@@ -12,7 +12,7 @@ import pytest
 
 from trilith.ingest.errors import RecordsError
 from trilith.ingest.events_service.python_records import plain_record
-from trilith.model.canonical import text_of
+from trilith.model.columns.canonical import text_of
 
 NOON = datetime(2026, 3, 2, 12, tzinfo=timezone(timedelta(hours=1)))
 

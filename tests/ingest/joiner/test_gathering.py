@@ -17,7 +17,7 @@ from trilith.base.clock import ManualClock
 from trilith.ingest.joiner import segments, written_keys
 from trilith.ingest.joiner.process import JoinerProcess
 from trilith.ingest.joiner.records import JoinCounts
-from trilith.model.packed import pack, packed_name
+from trilith.model.columns.packed import pack, packed_name
 
 pytestmark = pytest.mark.system
 

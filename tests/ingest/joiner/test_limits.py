@@ -29,7 +29,7 @@ from trilith.ingest.joiner.spec import JoinSpec, LabelSpec
 from trilith.ingest.joiner.status import JoinWatch
 from trilith.ingest.joiner.store import Changes, Era, JoinState, JoinStore, saved_state
 from trilith.ingest.joiner.written_keys import WrittenKeys
-from trilith.model.event_time import EventTimeSpec
+from trilith.model.assembly.event_time import EventTimeSpec
 
 CLICK = LabelSpec("click", "click", 10)
 

@@ -18,7 +18,7 @@ from trilith.ingest.sources.delimited import DelimitedReader
 from trilith.ingest.sources.file_source import FileSource
 from trilith.ingest.sources.files import find_files
 from trilith.ingest.stream.events import recognise
-from trilith.model.event_time import EventTimeSpec
+from trilith.model.assembly.event_time import EventTimeSpec
 from trilith.worker.stream.reader import StreamReader
 
 if TYPE_CHECKING:

@@ -22,7 +22,7 @@ from trilith.ingest.sources.files import ListingError, find_files
 from trilith.ingest.sources.followed_files import FollowedFiles
 from trilith.ingest.sources.jsonl import JsonLinesReader
 from trilith.ingest.stream.events import recognise
-from trilith.model.event_time import EventTimeSpec
+from trilith.model.assembly.event_time import EventTimeSpec
 from trilith.worker.stream.reader import StreamReader
 
 if TYPE_CHECKING:

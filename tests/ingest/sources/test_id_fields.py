@@ -15,8 +15,8 @@ from trilith.ingest.sources.delimited_format import DelimitedFormat
 from trilith.ingest.sources.files import find_files
 from trilith.ingest.sources.id_fields import IdColumns
 from trilith.ingest.stream.events import row_text
+from trilith.model.columns.missing import USUAL_MISSING, MissingTexts
 from trilith.model.fids import column_fids, identity_of
-from trilith.model.missing import USUAL_MISSING, MissingTexts
 
 NAMES = ["a", "b", "unused", "c", "label", "time"]
 USUAL = [

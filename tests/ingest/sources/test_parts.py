@@ -11,7 +11,7 @@ from trilith.ingest.sources.file_source import FileSource
 from trilith.ingest.sources.files import find_files
 from trilith.ingest.sources.ordered import OrderedReader
 from trilith.ingest.sources.parts import FilePart
-from trilith.model.event_time import EventTimeSpec
+from trilith.model.assembly.event_time import EventTimeSpec
 from trilith.ps.stream import title_of
 
 if TYPE_CHECKING:

@@ -28,7 +28,7 @@ from trilith.ingest.sources.tables.source import TableSource
 from trilith.job import load_job
 from trilith.job.opening.stream import passes
 from trilith.job.planner import resolve
-from trilith.model.event_time import EventTimeSpec
+from trilith.model.assembly.event_time import EventTimeSpec
 
 deltalake = pytest.importorskip("deltalake", reason="deltalake is not installed")
 pytest.importorskip("pyiceberg", reason="pyiceberg is not installed")

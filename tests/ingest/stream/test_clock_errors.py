@@ -12,7 +12,7 @@ from tests.worker.streams import TIMED, timed_source
 from trilith.base.clock import ManualClock
 from trilith.ingest.stream.event_times import TimeContext, timed
 from trilith.ingest.stream.events import NO_TIME, EventChunk, quiet_chunk, replaced
-from trilith.model.event_time import EventTimeSpec
+from trilith.model.assembly.event_time import EventTimeSpec
 from trilith.ps.stream import Span
 from trilith.worker.stream.reader import StreamReader
 

@@ -23,8 +23,8 @@ from trilith.base.errors import BlockGapError, ForeignBlockError, ShapeError, Sp
 from trilith.ps.block.block import Block, Cursor, TableDelta
 from trilith.ps.block.header import as_base, fold, header_of
 from trilith.ps.block.merge import ChangeSet, merge_blocks
-from trilith.ps.buckets import bucket_of
 from trilith.ps.kernels.routing import BUCKETS
+from trilith.ps.shard.buckets import bucket_of
 from trilith.ps.store import rows
 
 RNG = np.random.default_rng(11)

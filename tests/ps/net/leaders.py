@@ -12,9 +12,9 @@ from trilith.base.errors import NotLeadingError, ShardUnavailableError
 from trilith.ps.block.block import Cursor
 from trilith.ps.block.log import BlockLog
 from trilith.ps.block.merge import merge_blocks
+from trilith.ps.net.routing_table import Leader, RoutingTable
 from trilith.ps.net.selection import Selection, selected
-from trilith.ps.routing_table import Leader, RoutingTable
-from trilith.ps.shard import Shard
+from trilith.ps.shard.shard import Shard
 from trilith.ps.store.catalog import CheckpointCatalog
 from trilith.ps.store.compaction import compact
 from trilith.ps.store.description import describe
@@ -31,7 +31,7 @@ if TYPE_CHECKING:
     from pathlib import Path
 
     from trilith.ps.block.block import Block
-    from trilith.ps.shard_spec import ShardSpec
+    from trilith.ps.shard.spec import ShardSpec
     from trilith.ps.store.manifest import Manifest
 
 PLENTY = 1 << 28

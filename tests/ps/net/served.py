@@ -30,7 +30,7 @@ if TYPE_CHECKING:
     from trilith.ps.block.block import Block
     from trilith.ps.messages import Pulled, Push, PushReceipt
     from trilith.ps.net.data import Call
-    from trilith.ps.shard import Shard
+    from trilith.ps.shard.shard import Shard
     from trilith.ps.stream import Positions
 
 

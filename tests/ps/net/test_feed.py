@@ -18,8 +18,8 @@ from tests.seeds import seed_of
 from trilith.base.clock import ManualClock
 from trilith.base.errors import BlockError, SpecError
 from trilith.ps.net.feed import LeaderFeed
-from trilith.ps.routing_table import Leader, RoutingTable
-from trilith.ps.shard import Shard
+from trilith.ps.net.routing_table import Leader, RoutingTable
+from trilith.ps.shard.shard import Shard
 from trilith.serving.replica.follower import Follower
 from trilith.serving.replica.served_blocks import replica_of
 

@@ -32,14 +32,14 @@ from trilith.base.errors import (
     TableFullError,
     UnknownTableError,
 )
-from trilith.ps.buckets import specs_by_shard
 from trilith.ps.client import RoutingClient
 from trilith.ps.messages import Push, RowGradients
 from trilith.ps.net import wire
 from trilith.ps.net.access import DataAccess
 from trilith.ps.net.data_server import ShardDataServer
 from trilith.ps.net.wire import split_messages
-from trilith.ps.shard import Shard
+from trilith.ps.shard.buckets import specs_by_shard
+from trilith.ps.shard.shard import Shard
 from trilith.ps.stream import Span
 
 if TYPE_CHECKING:

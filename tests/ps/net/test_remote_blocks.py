@@ -17,7 +17,7 @@ from trilith.base.errors import BlockGapError, NotLeadingError, ShardUnavailable
 from trilith.ps.block.block import Cursor
 from trilith.ps.block.log import BlockLog
 from trilith.ps.messages import Push, RowGradients
-from trilith.ps.shard import Shard
+from trilith.ps.shard.shard import Shard
 from trilith.ps.stream import Span
 
 if TYPE_CHECKING:

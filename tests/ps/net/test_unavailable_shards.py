@@ -34,7 +34,7 @@ from trilith.ps.net.access import DataAccess
 from trilith.ps.net.channel import Channel
 from trilith.ps.net.data_server import ShardDataServer
 from trilith.ps.net.remote import RemoteShard
-from trilith.ps.routing_table import Leader, RoutingTable
+from trilith.ps.net.routing_table import Leader, RoutingTable
 from trilith.worker.connections import LeaderConnections
 
 if TYPE_CHECKING:

@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from trilith.ps.block.block import Block
     from trilith.ps.server.concurrent_shard import ShardServerLimits
     from trilith.ps.server.port import SavedBlock
-    from trilith.ps.shard import Shard, ShardSpec
+    from trilith.ps.shard.shard import Shard, ShardSpec
     from trilith.ps.store.location import Location
 
 DEADLINE_S = 60.0

@@ -22,7 +22,7 @@ from trilith.base.errors import (
 )
 from trilith.ps.block.block import Cursor
 from trilith.ps.server.concurrent_shard import ShardServerLimits
-from trilith.ps.shard import Shard
+from trilith.ps.shard.shard import Shard
 
 if TYPE_CHECKING:
     from trilith.ps.server.shard_server import ShardServer

@@ -14,7 +14,7 @@ from tests.ps.server.servers import World, caught_up, push
 from tests.ps.shards import SPEC, make_push
 from trilith.base.errors import SpecError, StaleGenerationError, StaleTermError
 from trilith.ps.block.block import Cursor
-from trilith.ps.shard import Shard
+from trilith.ps.shard.shard import Shard
 
 if TYPE_CHECKING:
     from trilith.ps.server.port import RolledBack

@@ -11,7 +11,7 @@ import pytest
 from tests.faults.marks import Mark, marks_in
 from tests.ps.server.servers import World, caught_up, push
 from tests.ps.shards import SPEC, make_push
-from trilith.ps.shard import Shard
+from trilith.ps.shard.shard import Shard
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

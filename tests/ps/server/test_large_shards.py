@@ -15,7 +15,7 @@ from trilith.ps.block import codec
 from trilith.ps.server import rollback
 from trilith.ps.server.concurrent_shard import ShardServerLimits
 from trilith.ps.server.port import RolledBack
-from trilith.ps.shard import Shard
+from trilith.ps.shard.shard import Shard
 from trilith.ps.store import block_file
 from trilith.ps.store.compaction import compact
 from trilith.ps.store.names import block_name

@@ -11,11 +11,11 @@ import pytest
 
 from tests.conditions import until
 from tests.ps.example_streams import Stream, shard_of
-from trilith.ps.dense import DenseSpec
-from trilith.ps.example_push import OutputStages
+from trilith.ps.dense.spec import DenseSpec
 from trilith.ps.optimizers import Sgd
 from trilith.ps.server.concurrent_shard import ConcurrentShard, ShardServerLimits
-from trilith.ps.shard import Shard
+from trilith.ps.shard.example_push import OutputStages
+from trilith.ps.shard.shard import Shard
 
 STREAM, DEADLINE_S = Stream(0), 60
 STEP = {"out": np.full(2, -1, np.float32)}

@@ -16,7 +16,7 @@ from trilith.ps.net.access import DataAccess
 from trilith.ps.net.data_server import ShardDataServer
 from trilith.ps.net.remote import RemoteShard
 from trilith.ps.server.shard_server import ShardServer
-from trilith.ps.shard import Shard
+from trilith.ps.shard.shard import Shard
 from trilith.ps.store.opening import open_location
 
 if TYPE_CHECKING:

@@ -18,7 +18,7 @@ from tests.ps.shards import SPEC, make_push
 from trilith.base.errors import BlockGapError, PsError
 from trilith.ps.block.block import Cursor
 from trilith.ps.server.concurrent_shard import ShardServerLimits
-from trilith.ps.shard import Shard
+from trilith.ps.shard.shard import Shard
 from trilith.ps.store.verify import verify
 
 if TYPE_CHECKING:

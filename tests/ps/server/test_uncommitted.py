@@ -12,7 +12,7 @@ from trilith.ps.block.block import Block, Cursor
 from trilith.ps.block.merge import merge_blocks
 from trilith.ps.server.saving import is_quiet
 from trilith.ps.server.uncommitted import SealedBlock, UncommittedBlocks
-from trilith.ps.shard import Shard
+from trilith.ps.shard.shard import Shard
 
 
 def blocks_of(seed: int, pushes: list[bool]) -> list[Block]:

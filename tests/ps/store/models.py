@@ -11,13 +11,13 @@ from tests.ps.store.blocks_by_hand import held_by
 from trilith.ps.admission import AdmitAfter
 from trilith.ps.block.block import Cursor
 from trilith.ps.block.header import header_of
-from trilith.ps.buckets import specs_by_shard
 from trilith.ps.client import RoutingClient
-from trilith.ps.dense import DenseSpec
-from trilith.ps.initializers import Initializer
+from trilith.ps.dense.spec import DenseSpec
 from trilith.ps.messages import Push, RowGradients
 from trilith.ps.optimizers import AdaGrad, Adam, FtrlProximal
-from trilith.ps.shard import Shard, ShardSpec
+from trilith.ps.optimizers.initializers import Initializer
+from trilith.ps.shard.buckets import specs_by_shard
+from trilith.ps.shard.shard import Shard, ShardSpec
 from trilith.ps.store.block_file import write_block
 from trilith.ps.store.description import ModelDescription
 from trilith.ps.store.manifest import Manifest, ShardChain

@@ -9,16 +9,17 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from trilith.ps.dense import DenseSpec, DenseStore
+from trilith.ps.dense.spec import DenseSpec
+from trilith.ps.dense.store import DenseStore
 from trilith.ps.features import FeatureDescription
 from trilith.ps.optimizers import OPTIMIZERS
-from trilith.ps.shard import ShardSpec
+from trilith.ps.shard.shard import ShardSpec
 from trilith.ps.store.dense_fit import DenseFit, PartNames
 from trilith.ps.store.description import describe
 
 if TYPE_CHECKING:
     from trilith.base.arrays import F32, I64
-    from trilith.ps.dense import Parts
+    from trilith.ps.dense.spec import Parts
 
 PARTS: Parts = (("a", 2), ("b", 1), ("c", 3))
 WIDTH = sum(extent for _, extent in PARTS)

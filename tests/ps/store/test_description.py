@@ -11,10 +11,10 @@ import pytest
 from tests.ps.store.manifests import DESCRIPTION, make_manifest
 from trilith.base.errors import SpecError
 from trilith.ps.admission import AdmitAfter, AdmitWithProbability
-from trilith.ps.dense import DenseSpec
-from trilith.ps.initializers import Initializer
+from trilith.ps.dense.spec import DenseSpec
 from trilith.ps.optimizers import AdaGrad, FtrlProximal, Sgd
-from trilith.ps.shard import ShardSpec
+from trilith.ps.optimizers.initializers import Initializer
+from trilith.ps.shard.shard import ShardSpec
 from trilith.ps.store.compatibility import differences
 from trilith.ps.store.description import describe, ttl_in
 from trilith.ps.store.manifest import decode_manifest, encode_manifest

@@ -15,7 +15,7 @@ from trilith.base.clock import ManualClock, SystemClock
 from trilith.base.errors import FencedError, StoreUnavailableError
 from trilith.ps.block.block import Cursor
 from trilith.ps.net.feed_store import StoredBlocks
-from trilith.ps.shard import Shard, ShardSpec
+from trilith.ps.shard.shard import Shard, ShardSpec
 from trilith.ps.store import compaction
 from trilith.ps.store import maintenance as maintenance_module
 from trilith.ps.store.catalog import CheckpointCatalog

@@ -9,10 +9,10 @@ from tests.ps.store.folder import folder
 from trilith.base.errors import CorruptFileError, ShapeError
 from trilith.ps.block.codec import decode_block, encode_block
 from trilith.ps.block.merge import merge_blocks
-from trilith.ps.dense import DenseSpec
+from trilith.ps.dense.spec import DenseSpec
 from trilith.ps.messages import Push
 from trilith.ps.optimizers.stacking import BUFFERED, StackedRegression
-from trilith.ps.shard import Shard, ShardSpec
+from trilith.ps.shard.shard import Shard, ShardSpec
 from trilith.ps.store.block_file import write_block
 from trilith.ps.store.checkpoint_reader import ChainReader
 from trilith.ps.store.manifest import ShardChain

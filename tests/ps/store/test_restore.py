@@ -15,10 +15,10 @@ from tests.ps.store.folder import folder
 from tests.ps.store.models import Job, dense_of, pulled, push, rebased, rows_of, specs
 from trilith.base.errors import CorruptFileError, FileMissingError, SpecError, UnknownTableError
 from trilith.ps.block.block import Cursor
-from trilith.ps.buckets import even_shard_map
-from trilith.ps.dense import DenseSpec
+from trilith.ps.dense.spec import DenseSpec
 from trilith.ps.optimizers import AdaGrad
-from trilith.ps.shard import Shard
+from trilith.ps.shard.buckets import even_shard_map
+from trilith.ps.shard.shard import Shard
 from trilith.ps.store import base_format
 from trilith.ps.store.block_file import read_block, write_block
 from trilith.ps.store.compaction import compact

@@ -11,9 +11,9 @@ from tests.ps.store.blocks_by_hand import make_block, table_delta
 from tests.ps.store.folder import folder
 from tests.ps.store.manifests import DESCRIPTION, chain, make_manifest
 from tests.ps.store.models import DENSE, TABLES, Job, dense_of, rebased, rows_of, specs
-from trilith.ps import dense_slices
 from trilith.ps.block.block import Cursor, DenseDelta
 from trilith.ps.block.merge import entry_bytes
+from trilith.ps.dense import slices as dense_slices
 from trilith.ps.optimizers import AdaGrad, QuantileSketch, Sgd
 from trilith.ps.state.legacy import QUANTILES
 from trilith.ps.store.block_file import write_block

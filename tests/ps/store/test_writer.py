@@ -15,7 +15,7 @@ from trilith.base.clock import ManualClock, SystemClock
 from trilith.base.errors import FencedError, StoreError, StoreInUseError
 from trilith.ps.block.block import Cursor
 from trilith.ps.block.header import header_of
-from trilith.ps.shard import Shard
+from trilith.ps.shard.shard import Shard
 from trilith.ps.store.block_file import write_block
 from trilith.ps.store.catalog import CheckpointCatalog
 from trilith.ps.store.description import describe

@@ -15,11 +15,11 @@ from trilith.base.clock import ManualClock
 from trilith.model.features import Categorical, FeatureSpec, MultiValued
 from trilith.model.models.registry import build_model
 from trilith.ps.block.merge import merge_blocks
-from trilith.ps.dense import DenseSpec
+from trilith.ps.dense.spec import DenseSpec
 from trilith.ps.messages import Push, RowGradients
 from trilith.ps.optimizers import AdaGrad, FtrlProximal, Kalman, Sgd
-from trilith.ps.shard import Shard
-from trilith.ps.shard_spec import ShardSpec
+from trilith.ps.shard.shard import Shard
+from trilith.ps.shard.spec import ShardSpec
 from trilith.ps.stream import Span
 from trilith.ps.table.spec import SlotPolicy, TableSpec
 from trilith.serving.client import PredictClient

@@ -4,7 +4,7 @@ import numpy as np
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from trilith.model.canonical import text_of
+from trilith.model.columns.canonical import text_of
 from trilith.model.features import Categorical, FeatureSpec
 from trilith.serving.predict.cells import WireRequest, columns_of
 from trilith.serving.predict.fast_path import FastPathReader

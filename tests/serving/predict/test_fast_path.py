@@ -25,8 +25,8 @@ from trilith.model.features import (
 )
 from trilith.model.models import build_model
 from trilith.ps.block.block import Block, DenseDelta, TableDelta
-from trilith.ps.initializers import Initializer
 from trilith.ps.optimizers import Sgd
+from trilith.ps.optimizers.initializers import Initializer
 from trilith.ps.table import TableSpec
 from trilith.serving import predict_pb2 as pb
 from trilith.serving.errors import BadRequestError

@@ -22,7 +22,7 @@ from tests.serving.world import (
     trainers_table,
 )
 from trilith.model.batch import Batch, Inputs
-from trilith.model.lookup import LookupBuilder
+from trilith.model.features.lookup import LookupBuilder
 from trilith.model.loss import sigmoid
 from trilith.serving.errors import (
     BadRequestError,

@@ -5,8 +5,8 @@ from __future__ import annotations
 import numpy as np
 import pytest
 
-from trilith.ps.initializers import Initializer
 from trilith.ps.optimizers import Sgd
+from trilith.ps.optimizers.initializers import Initializer
 from trilith.ps.table.spec import TableSpec
 from trilith.serving.recommend.approximate import IvfIndex
 from trilith.serving.recommend.catalog import ItemCatalog

@@ -12,7 +12,7 @@ from trilith.base.clock import ManualClock
 from trilith.base.errors import BlockGapError, NotLeadingError
 from trilith.ps.server.concurrent_shard import ConcurrentShard, ShardServerLimits
 from trilith.ps.server.standby_bootstrap import StandbyBootstrap
-from trilith.ps.shard import Shard
+from trilith.ps.shard.shard import Shard
 from trilith.serving.multiprocess.shared_model import AttachedRows, shared
 from trilith.serving.replica.served_blocks import replica_of
 

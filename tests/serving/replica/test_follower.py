@@ -13,13 +13,13 @@ from tests.serving.blocks import MODEL, TABLE, DictStore, block, fids
 from tests.serving.log_feed import LogFeed
 from trilith.base.clock import ManualClock
 from trilith.base.errors import BlockGapError, NotLeadingError
-from trilith.ps.buckets import dense_owner, even_shard_map
 from trilith.ps.client import RoutingClient
-from trilith.ps.dense import DenseSpec
-from trilith.ps.initializers import Initializer
+from trilith.ps.dense.spec import DenseSpec
 from trilith.ps.messages import Push, RowGradients
 from trilith.ps.optimizers import Sgd
-from trilith.ps.shard import Shard, ShardSpec
+from trilith.ps.optimizers.initializers import Initializer
+from trilith.ps.shard.buckets import dense_owner, even_shard_map
+from trilith.ps.shard.shard import Shard, ShardSpec
 from trilith.ps.stream import Span
 from trilith.ps.table.spec import SlotPolicy, TableSpec
 from trilith.serving.replica.follower import Follower, RetryDelays

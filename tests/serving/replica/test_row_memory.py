@@ -12,7 +12,7 @@ from tests.serving.replica.test_accounting import SPEC, write
 from trilith.base.clock import ManualClock
 from trilith.base.errors import ShapeError, SpecError
 from trilith.ps.optimizers import AdaGrad
-from trilith.ps.shard_spec import ShardSpec
+from trilith.ps.shard.spec import ShardSpec
 from trilith.ps.table import TableSpec
 from trilith.serving.kernels import layout
 from trilith.serving.replica.evidence import evidence_of, evidence_table

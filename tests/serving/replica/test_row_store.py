@@ -13,8 +13,8 @@ from hypothesis import strategies as st
 from trilith.base.errors import TableFullError
 from trilith.ps.admission import AdmitAfter
 from trilith.ps.block.block import TableDelta
-from trilith.ps.initializers import Initializer
 from trilith.ps.optimizers import Sgd
+from trilith.ps.optimizers.initializers import Initializer
 from trilith.ps.table import SlotPolicy, Table, TableSpec
 from trilith.serving.replica.row_store import TableStore
 from trilith.serving.replica.shard_tables import ShardTables

@@ -24,7 +24,7 @@ from trilith.ps.net import messages
 from trilith.ps.net.messages import TargetShard
 from trilith.ps.net.selection import Selection, SelectionCache
 from trilith.ps.optimizers import AdaGrad, FtrlProximal, GroupLassoFtrl, Kalman, RowwiseAdaGrad
-from trilith.ps.shard import Shard, ShardSpec
+from trilith.ps.shard.shard import Shard, ShardSpec
 from trilith.ps.state.names import name_tables
 from trilith.ps.store.rows import BucketRange, buckets_of
 from trilith.serving.replica.evidence import evidence_of

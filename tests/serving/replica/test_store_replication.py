@@ -17,7 +17,7 @@ from trilith.base.errors import (
     StoreUnavailableError,
 )
 from trilith.ps.block.block import Cursor
-from trilith.ps.routing_table import RoutingTable
+from trilith.ps.net.routing_table import RoutingTable
 from trilith.serving.replica import replication as replication_module
 from trilith.serving.replica.changeover import Changeover
 from trilith.serving.replica.follower import Follower, replica_status

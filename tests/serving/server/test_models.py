@@ -25,11 +25,11 @@ from tests.serving.world import (
     block,
     make_model,
 )
+from trilith.model.columns.packed import unpacked
 from trilith.model.features import Categorical, FeatureSpec
 from trilith.model.features.statistic import CounterKey, Statistic
 from trilith.model.features.statistics import Statistics
 from trilith.model.models.registry import build_model
-from trilith.model.packed import unpacked
 from trilith.ps.block.block import DenseDelta
 from trilith.serving import predict_pb2 as pb
 from trilith.serving.client import PredictClient

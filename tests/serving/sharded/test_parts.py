@@ -15,9 +15,9 @@ from tests.model.pipelines import pipeline_of
 from tests.serving.parts import FM, SHARDS, PartChild, PartedModel, PartServers, apply
 from tests.serving.world import DEADLINE_S, NOW_US, SPEC, TABLE, wait_until_used
 from trilith.base.clock import ManualClock
-from trilith.model.heads import Head, HeadsLoss
+from trilith.model.labeling.heads import Head, HeadsLoss
 from trilith.model.models.registry import build_model
-from trilith.model.torch_adapter import TorchModel
+from trilith.model.models.torch_adapter import TorchModel
 from trilith.serving import rows_pb2 as pb
 from trilith.serving import rows_pb2_grpc as pb_grpc
 from trilith.serving.client import PredictClient

@@ -9,7 +9,7 @@ import pyarrow as pa
 import pytest
 
 from trilith.cluster.errors import RunError
-from trilith.model.assemble import concatenated
+from trilith.model.assembly.assemble import concatenated
 from trilith.model.batch import Batch, FidColumn
 from trilith.tools.backtest import replay
 

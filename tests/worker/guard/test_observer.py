@@ -8,9 +8,9 @@ import pytest
 from trilith.model.batch import Batch, FidColumn
 from trilith.model.fids import missing_fid, slot_prefix
 from trilith.model.loss import LOSSES, Loss
-from trilith.model.normalised import QUANTILES
-from trilith.model.platt import SCALING
-from trilith.model.tiers import BASE
+from trilith.model.stages.normalized import QUANTILES
+from trilith.model.stages.platt import SCALING
+from trilith.model.stages.tiers import BASE
 from trilith.worker.guard.observation import MISSING, ObservedColumns, Sums
 from trilith.worker.guard.observer import StreamObserver
 from trilith.worker.guard.settings import GuardSection

@@ -15,8 +15,8 @@ from tests.worker.learning import EXAMPLES, records, unusable
 from tests.worker.streams import whole
 from trilith.base.clock import ManualClock
 from trilith.ingest.stream.events import NO_TIME
+from trilith.model.assembly.event_time import OffsetClock
 from trilith.model.errors import FeatureError
-from trilith.model.event_time import OffsetClock
 from trilith.worker.stream.preparation import TOO_FAR_AHEAD, prepare
 
 if TYPE_CHECKING:

@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 
 from tests.worker.streams import order_of, read, reader_of, timed_source, whole
 from trilith.ingest.errors import SourceError
-from trilith.ps.progress import Progress
+from trilith.ps.shard.progress import Progress
 from trilith.worker.stream.reader import LOST
 
 if TYPE_CHECKING:

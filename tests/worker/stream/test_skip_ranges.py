@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 
 from tests.worker.streams import TIMED, ListSource, read, reader_of, timed_source, whole
 from trilith.ingest.stream.offset_ranges import difference, union
-from trilith.model.label_delay import LabelDelay
+from trilith.model.assembly.label_delay import LabelDelay
 from trilith.ps.stream import EVENT_TIME
 from trilith.worker.stream.delayed import DelayedReader
 from trilith.worker.stream.skip_ranges import drop_skipped

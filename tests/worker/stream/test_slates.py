@@ -16,8 +16,8 @@ from tests.worker.counted import Page, Stream, assert_same_rows, counted, learn,
 from tests.worker.streams import UNTIMED, ListSource, whole
 from trilith.job import parse_job
 from trilith.job.planner import resolve
-from trilith.model import slates
-from trilith.model.missing import USUAL_MISSING
+from trilith.model.columns.missing import USUAL_MISSING
+from trilith.model.features import slates
 from trilith.worker.stream import slates as stream_slates
 from trilith.worker.stream.reader import StreamReader
 

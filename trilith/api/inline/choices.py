@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 from trilith.api.inline.single_records import time_of, value_of
-from trilith.model.event_time import EventTimeSpec
+from trilith.model.assembly.event_time import EventTimeSpec
 from trilith.serving.exploration.messages import ask_for_slate, explore_of
 from trilith.serving.exploration.policies import SlateRequest
 from trilith.serving.predict.cells import WireRequest

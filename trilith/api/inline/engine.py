@@ -22,7 +22,7 @@ from trilith.job.model_recipe import recipe_facts
 from trilith.job.opening.source import NoSource
 from trilith.job.opening.stream import open_stream
 from trilith.ps.client import RoutingClient
-from trilith.ps.shard import Shard
+from trilith.ps.shard.shard import Shard
 from trilith.serving.predict.predictor import Predictor
 from trilith.serving.replica.evidence import evidence_of
 from trilith.serving.replica.freshness import ModelVersion, ShardVersion

@@ -13,7 +13,8 @@ import pyarrow.compute as pc
 import pyarrow.types as pt
 
 from trilith.ingest.arrow import arrow_array
-from trilith.model.arrow import is_list, plain
+from trilith.model.columns.arrow import is_list, plain
+from trilith.model.columns.values import unified
 from trilith.model.features import ValueFeature
 from trilith.model.features.rows import InputRows
 from trilith.model.fids import (
@@ -23,7 +24,6 @@ from trilith.model.fids import (
     column_fids,
     slot_prefix,
 )
-from trilith.model.values import unified
 from trilith.ps.state.names import decoded_names, name_tables_in
 
 if TYPE_CHECKING:

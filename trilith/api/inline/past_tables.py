@@ -16,7 +16,7 @@ from trilith.ingest.sources.passes import name_in_pass, name_in_source, pass_of
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
-    from trilith.ps.shard import Shard
+    from trilith.ps.shard.shard import Shard
     from trilith.ps.stream import Positions
 
 SUM = "earlier-tables"

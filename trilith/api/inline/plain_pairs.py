@@ -11,7 +11,7 @@ import numpy as np
 from trilith.base.jit.direct import compiled_for
 from trilith.model.batch import Inputs
 from trilith.model.features.kernels.pair_counts import read_and_count, write_keys
-from trilith.model.stacking import STACKING
+from trilith.model.stages.stacking import STACKING
 from trilith.ps.kernels.pull import pull
 from trilith.ps.optimizers.kernels.stacking import add_terms_to_few
 from trilith.ps.optimizers.stacking import examples_of, examples_until_step
@@ -26,8 +26,8 @@ if TYPE_CHECKING:
     from trilith.model.features import FeatureSpec
     from trilith.model.loss import NumericLoss
     from trilith.model.pipeline import Pipeline
-    from trilith.ps.example_push import ShardSteps
-    from trilith.ps.shard import Shard
+    from trilith.ps.shard.example_push import ShardSteps
+    from trilith.ps.shard.shard import Shard
 
 
 class PlainPairs:
@@ -99,7 +99,7 @@ class PlainPairs:
         """Return the core's prediction with the regression's correction."""
         if prediction != self._prediction:
             bounded, float32 = prediction, self._float32
-            if not 1e-12 < bounded < 1 - 1e-9:  # as in model.platt.log_odds()
+            if not 1e-12 < bounded < 1 - 1e-9:  # as in model.stages.platt.log_odds()
                 bounded = min(max(bounded, 1e-12), 1 - 1e-9)
             float32[0] = self._core_logit = math.log(bounded / (1 - bounded))
             self._stack()

@@ -16,19 +16,19 @@ import numpy as np
 from trilith.api.inline.plain_pairs import NumericPairs, PlainPairs
 from trilith.base.jit.direct import compiled_for
 from trilith.model.batch import Batch
-from trilith.model.candidates import Candidates
+from trilith.model.columns.missing import USUAL_MISSING
+from trilith.model.features.candidates import Candidates
 from trilith.model.features.categorical import Categorical
+from trilith.model.features.flatten import Flat
 from trilith.model.features.numeric import LARGEST_INPUT, Numeric
 from trilith.model.features.pair_counts import PairCount
 from trilith.model.fids import IDENTITY_BITS, identity_of
-from trilith.model.flatten import Flat
-from trilith.model.floor import FLOOR
-from trilith.model.label_outliers import SEEN, extremes_name, is_ordinary, limit_outliers
-from trilith.model.labels import USUAL_ENCODING, LabelSpec
+from trilith.model.labeling.labels import USUAL_ENCODING, LabelSpec
+from trilith.model.labeling.outliers import SEEN, extremes_name, is_ordinary, limit_outliers
 from trilith.model.loss import finite_predictions
-from trilith.model.missing import USUAL_MISSING
 from trilith.model.pipeline import Pipeline
-from trilith.model.stacking import STACKING
+from trilith.model.stages.floor import FLOOR
+from trilith.model.stages.stacking import STACKING
 from trilith.ps.optimizers import Kalman
 from trilith.ps.optimizers.kernels.floor import LABEL, PREDICTION, SLOPE, WEIGHT, run_floor
 from trilith.ps.stream import Span
@@ -40,7 +40,7 @@ if TYPE_CHECKING:
 
     from trilith.api.inline.engine import InlineEngine
     from trilith.base.arrays import F32
-    from trilith.ps.example_push import ShardSteps
+    from trilith.ps.shard.example_push import ShardSteps
     from trilith.worker.learners import Learner
 
 _EXTREMES = extremes_name()

@@ -18,7 +18,7 @@ from trilith.job.opening.checkpoint_model import check_trained, specs_for
 from trilith.job.plan import TrainedModel
 from trilith.ps.block.block import Cursor
 from trilith.ps.block.codec import decode_block, encode_block
-from trilith.ps.shard import Shard
+from trilith.ps.shard.shard import Shard
 from trilith.ps.store.block_file import write_block
 from trilith.ps.store.catalog import CheckpointCatalog
 from trilith.ps.store.description import describe

@@ -7,15 +7,15 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from trilith.model.arrow import without
-from trilith.model.packed import pack
-from trilith.model.values import texts
+from trilith.model.columns.arrow import without
+from trilith.model.columns.packed import pack
+from trilith.model.columns.values import texts
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from trilith.base.arrays import F32
-    from trilith.model.arrow import Column
+    from trilith.model.columns.arrow import Column
 
 # About 30 MB. An impression that is forgotten trains on the inputs that its request would have now.
 _MOST_ITEMS = 100_000

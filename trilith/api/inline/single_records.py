@@ -17,10 +17,10 @@ from trilith.ingest.events_service.python_records import values_column
 from trilith.ingest.sources.json_values import member
 from trilith.ingest.stream.events import EventChunk
 from trilith.job.plan import source_columns
-from trilith.model.event_time import EventTimeSpec, OffsetClock
+from trilith.model.assembly.event_time import EventTimeSpec, OffsetClock
+from trilith.model.columns.packed import members_of
+from trilith.model.columns.times import plain_time_us
 from trilith.model.features.rows import InputRows
-from trilith.model.packed import members_of
-from trilith.model.times import plain_time_us
 from trilith.ps.stream import Span
 from trilith.tools.scoring.records import ExampleReader
 from trilith.worker.step import BatchResult

@@ -17,7 +17,7 @@ from trilith.ps.stream import titles_of
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from trilith.ps.row_order import RowOrder
+    from trilith.ps.block.row_order import RowOrder
     from trilith.ps.status import InspectedRow, InspectedSlot
     from trilith.ps.store.diff import CheckpointDiff
 

@@ -10,8 +10,8 @@ import pyarrow.compute as pc
 import pyarrow.types as pt
 
 from trilith.ingest.arrow import arrow_array
-from trilith.model.arrow import plain
-from trilith.model.numbers import numbers_of
+from trilith.model.columns.arrow import plain
+from trilith.model.columns.numbers import numbers_of
 
 if TYPE_CHECKING:
     from trilith.ingest.arrow import ArrowArray

@@ -17,7 +17,7 @@ import pyarrow.types as pt
 from trilith.ingest.errors import RecordsError
 
 if TYPE_CHECKING:
-    from trilith.model.arrow import Column
+    from trilith.model.columns.arrow import Column
 
 # The largest append that a log accepts.
 MOST_BYTES = 256 << 20

@@ -31,7 +31,7 @@ from trilith.ingest.events_service.relay import EventsRelay, RelayError
 from trilith.ingest.events_service.server import EventsLimits
 from trilith.ingest.events_service.settings import EventsServiceSection
 from trilith.ingest.joiner.spec import ACTION, REPORT, UNUSED
-from trilith.model.canonical import text_of
+from trilith.model.columns.canonical import text_of
 
 # How long a request without a deadline waits for the service, such as during a handover.
 _TIMEOUT_S = 20.0

@@ -14,7 +14,7 @@ from trilith.base.units import timestamp_us
 from trilith.ingest.errors import RecordsError
 from trilith.ingest.events_service.arrival import EVENT_TIME
 from trilith.ingest.sources.json_columns import json_column
-from trilith.model.canonical import text_of
+from trilith.model.columns.canonical import text_of
 
 if TYPE_CHECKING:
     from trilith.ingest.arrow import ArrowArray
@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 def plain_record(record: Any) -> dict[str, Any]:
     """Return a copy of a record with only strings, numbers, booleans, None, lists and mappings.
 
-    Dates, times, decimals, UUIDs and UTF-8 bytes become their canonical ID strings (model.canonical). A
+    Dates, times, decimals, UUIDs and UTF-8 bytes become their canonical ID strings (model.columns.canonical). A
     datetime in event_ts_us becomes microseconds. Raises RecordsError.
     """
     if not isinstance(record, Mapping):

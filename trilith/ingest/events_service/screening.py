@@ -14,12 +14,12 @@ from trilith.base.rpc.json_bodies import folded
 from trilith.ingest.errors import RecordsError
 from trilith.ingest.joiner.records import AFTER_ALL, event_times
 from trilith.ingest.joiner.spec import ACTION, ITEM, ITEMS, REPORT, REQUEST, TIME, UNUSED, VALUE
-from trilith.model.arrow import empty_text, is_list, nulls, plain
+from trilith.model.columns.arrow import empty_text, is_list, nulls, plain
+from trilith.model.columns.numbers import numbers_of
+from trilith.model.columns.time_units import is_wrong_unit, wrong_unit_message
+from trilith.model.columns.values import shown, texts
 from trilith.model.errors import FeatureError
 from trilith.model.features.rows import InputRows
-from trilith.model.numbers import numbers_of
-from trilith.model.time_units import is_wrong_unit, wrong_unit_message
-from trilith.model.values import shown, texts
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterator
@@ -27,8 +27,8 @@ if TYPE_CHECKING:
 
     from trilith.base.arrays import Bool
     from trilith.ingest.events_service.stream_rules import JoinRules, SourceRules, StreamRules
-    from trilith.model.catalog_updates import UpdateRule
-    from trilith.model.event_time import EventTimeSpec
+    from trilith.model.assembly.catalog_updates import UpdateRule
+    from trilith.model.assembly.event_time import EventTimeSpec
     from trilith.model.recommender.events import EventWeights
 
 # The difflib ratio from which a name counts as a misspelling: "clikcs" for "clicks", but not "orders" for "offers".

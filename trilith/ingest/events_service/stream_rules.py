@@ -8,8 +8,8 @@ from typing import TYPE_CHECKING, Literal
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
-    from trilith.model.catalog_updates import UpdateRule
-    from trilith.model.event_time import EventTimeSpec
+    from trilith.model.assembly.catalog_updates import UpdateRule
+    from trilith.model.assembly.event_time import EventTimeSpec
     from trilith.model.recommender.events import EventWeights
 
 

@@ -10,7 +10,7 @@ import pyarrow as pa
 from trilith.ingest.arrow import arrow_array, concatenated
 from trilith.ingest.joiner.spec import CORRECTS, MOST_WEIGHT, SCORE, TIME, WEIGHT
 from trilith.ingest.stream.events import ACTED, ACTION_DELAY, COUNTER, NOT, SHOWN
-from trilith.model.numbers import numbers_of
+from trilith.model.columns.numbers import numbers_of
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from trilith.base.arrays import I64, Bool
     from trilith.ingest.joiner.entries import ChosenActions
     from trilith.ingest.joiner.spec import JoinSpec
-    from trilith.model.arrow import Column
+    from trilith.model.columns.arrow import Column
 
 
 def examples_of(

@@ -39,8 +39,8 @@ from trilith.ingest.joiner.segments import Segments
 from trilith.ingest.joiner.spec import PLANNED, REPORT, UNUSED
 from trilith.ingest.joiner.written_keys import WrittenKeys
 from trilith.ingest.kernels.joining import NEVER
-from trilith.model.arrow import nulls
-from trilith.model.numbers import numbers_of
+from trilith.model.columns.arrow import nulls
+from trilith.model.columns.numbers import numbers_of
 
 if TYPE_CHECKING:
     from collections.abc import Callable

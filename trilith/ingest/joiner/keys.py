@@ -13,9 +13,9 @@ import pyarrow as pa
 from xxhash import xxh3_128_digest
 
 from trilith.ingest.joiner.spec import ITEM, REQUEST
-from trilith.model.arrow import dictionary, empty_text
+from trilith.model.columns.arrow import dictionary, empty_text
+from trilith.model.columns.values import identifiers, texts
 from trilith.model.fids import column_fids
-from trilith.model.values import identifiers, texts
 
 if TYPE_CHECKING:
     from trilith.base.arrays import U64, Bool

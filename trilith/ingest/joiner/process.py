@@ -53,8 +53,8 @@ if TYPE_CHECKING:
     from trilith.ingest.joiner.spec import JoinSpec
     from trilith.ingest.sink import EventSink
     from trilith.ingest.stream.events import Source
-    from trilith.model.catalog_updates import UpdateRule
-    from trilith.model.event_time import EventTimeSpec
+    from trilith.model.assembly.catalog_updates import UpdateRule
+    from trilith.model.assembly.event_time import EventTimeSpec
 
 logger = logging.getLogger(__name__)
 

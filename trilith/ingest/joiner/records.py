@@ -13,18 +13,18 @@ from trilith.ingest.arrow import arrow_array
 from trilith.ingest.joiner.keys import keys_of, request_keys
 from trilith.ingest.joiner.spec import ACTION, ITEM, ITEMS, REPORT, REQUEST, TIME, UNUSED, VALUE
 from trilith.ingest.stream.events import COUNTER, OUTSIDE
-from trilith.model.arrow import empty_text, filled_words, lists_of, nulls, plain, take
+from trilith.model.columns.arrow import empty_text, filled_words, lists_of, nulls, plain, take
+from trilith.model.columns.numbers import numbers_of
+from trilith.model.columns.values import texts
 from trilith.model.errors import FeatureError
 from trilith.model.features.rows import InputRows
-from trilith.model.numbers import numbers_of
-from trilith.model.values import texts
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from trilith.base.arrays import F64, I64, U8, U64, Bool
     from trilith.ingest.joiner.spec import LabelSpec
-    from trilith.model.event_time import EventTimeSpec
+    from trilith.model.assembly.event_time import EventTimeSpec
 
 # Far enough from the int64 limits that adding a window cannot overflow.
 BEFORE_ALL, AFTER_ALL = -(1 << 61), 1 << 61

@@ -14,8 +14,8 @@ from trilith.ingest.joiner.entries import ENDED, NOT_SHOWN, WAITING, WRITTEN, Jo
 from trilith.ingest.joiner.keys import is_request, request_keys
 from trilith.ingest.joiner.spec import PLANNED, POSITION, PROPENSITY
 from trilith.ingest.joiner.written_keys import WrittenKeys
-from trilith.model.arrow import without
-from trilith.model.numbers import numbers_of
+from trilith.model.columns.arrow import without
+from trilith.model.columns.numbers import numbers_of
 
 if TYPE_CHECKING:
     from trilith.base.arrays import I32, I64, U64, Bool

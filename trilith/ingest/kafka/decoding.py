@@ -15,7 +15,7 @@ import numpy as np
 import pyarrow as pa
 
 from trilith.ingest.errors import WorkerError
-from trilith.model.canonical import text_of
+from trilith.model.columns.canonical import text_of
 
 if TYPE_CHECKING:
     from collections.abc import Sequence

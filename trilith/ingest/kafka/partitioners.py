@@ -8,8 +8,8 @@ from typing import TYPE_CHECKING, Any, Literal
 import numpy as np
 import pyarrow as pa
 
-from trilith.model.arrow import dictionary, empty_text
-from trilith.model.values import texts
+from trilith.model.columns.arrow import dictionary, empty_text
+from trilith.model.columns.values import texts
 
 if TYPE_CHECKING:
     from collections.abc import Sequence

@@ -20,7 +20,7 @@ from trilith.ingest.errors import SinkError
 from trilith.ingest.kafka.connection import client, library, produce
 from trilith.ingest.kafka.partitioners import LIBRDKAFKA_NAMES, key_hashes
 from trilith.ingest.kafka.payload import ROWS_A_MESSAGE
-from trilith.model.packed import unpacked
+from trilith.model.columns.packed import unpacked
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence

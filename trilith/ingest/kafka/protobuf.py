@@ -25,7 +25,7 @@ from trilith.ingest.kafka.decoding import (
     Shape,
     UndecodableError,
 )
-from trilith.model.canonical import text_of
+from trilith.model.columns.canonical import text_of
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Mapping

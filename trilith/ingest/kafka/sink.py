@@ -23,7 +23,7 @@ from trilith.base.clock import SystemClock
 from trilith.ingest.errors import SinkError, SourceSpecError, WorkerError
 from trilith.ingest.kafka.connection import client, library, produce
 from trilith.ingest.kafka.consumer import TopicConsumer
-from trilith.model.packed import unpacked
+from trilith.model.columns.packed import unpacked
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterator, Mapping

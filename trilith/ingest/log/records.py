@@ -8,7 +8,7 @@ import pyarrow as pa
 import pyarrow.types as pt
 
 from trilith.ingest.errors import RecordsError
-from trilith.model.arrow import plain
+from trilith.model.columns.arrow import plain
 
 if TYPE_CHECKING:
     from collections.abc import Mapping

@@ -21,10 +21,10 @@ from trilith.ingest.errors import SourceSpecError
 from trilith.ingest.sources.parts import resume
 from trilith.ingest.stream.events import ContentAddressedSource, EventChunk, preview, recognise
 from trilith.ingest.stream.hashing import mixed, uniform
-from trilith.model.explode import LABEL
+from trilith.model.assembly.explode import LABEL
+from trilith.model.columns.values import identifiers
+from trilith.model.features.slates import DRAWN_SLATE
 from trilith.model.fids import column_fids
-from trilith.model.slates import DRAWN_SLATE
-from trilith.model.values import identifiers
 from trilith.ps.stream import Span
 
 if TYPE_CHECKING:
@@ -32,7 +32,7 @@ if TYPE_CHECKING:
 
     from trilith.base.arrays import I64, U64, Bool
     from trilith.ingest.stream.events import Source
-    from trilith.model.catalog_updates import UpdateRule
+    from trilith.model.assembly.catalog_updates import UpdateRule
 
 # The attempts to draw an item other than the record's own. If all fail, the negative is omitted.
 _DRAWS = 4

@@ -11,8 +11,8 @@ import pyarrow as pa
 from trilith.ingest.arrow import arrow_array
 from trilith.ingest.kernels.fields import LANES, find_ends, identify_fields
 from trilith.ingest.stream.events import line_column
+from trilith.model.columns.missing import USUAL_MISSING, MissingTexts
 from trilith.model.fids import MISSING_IDENTITY, aliases, column_fids
-from trilith.model.missing import USUAL_MISSING, MissingTexts
 
 
 class IdColumns(NamedTuple):

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 import pyarrow as pa
 
 from trilith.ingest.sources.json_values import member, names_within
-from trilith.model.canonical import text_of
+from trilith.model.columns.canonical import text_of
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Sequence

@@ -20,9 +20,9 @@ from trilith.ingest.stream.events import (
     count_records,
     reject_rows,
 )
+from trilith.model.columns.times import ISO, times_of
+from trilith.model.columns.values import shown
 from trilith.model.features.rows import InputRows
-from trilith.model.times import ISO, times_of
-from trilith.model.values import shown
 from trilith.ps.stream import Span
 
 if TYPE_CHECKING:
@@ -32,7 +32,7 @@ if TYPE_CHECKING:
     from trilith.ingest.arrow import ArrowArray
     from trilith.ingest.sources.files import DataFile
     from trilith.ingest.sources.reader import Reader
-    from trilith.model.event_time import EventTimeSpec
+    from trilith.model.assembly.event_time import EventTimeSpec
 
 _NEAR_US = 30 * 86_400_000_000
 _NUMBER = r"^-?(\d+\.?\d*|\.\d+)([eE][-+]?\d+)?$"

@@ -33,7 +33,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 
     from trilith.ingest.stream.events import EventChunk, Source
-    from trilith.model.event_time import EventTimeSpec
+    from trilith.model.assembly.event_time import EventTimeSpec
     from trilith.ps.stream import Stage
 
 

@@ -17,7 +17,7 @@ from trilith.ingest.sources.stored_entries import (
     typed_value,
     within_texts,
 )
-from trilith.model.packed import coalesced, member_column, members_of
+from trilith.model.columns.packed import coalesced, member_column, members_of
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
@@ -102,7 +102,7 @@ def _located_in(kind: Any, name: str) -> ColumnPath | None:
 class Selection:
     """A thread-safe selection of a stream's columns by name, for record batches whose schemas vary.
 
-    Selecting a packed column (model.packed) selects every stored column that has any of its statistics,
+    Selecting a packed column (model.columns.packed) selects every stored column that has any of its statistics,
     so their names are ignored from there on. Any other statistic is taken out of the packed columns.
     """
 

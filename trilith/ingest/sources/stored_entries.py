@@ -11,7 +11,7 @@ import pyarrow.types as pt
 
 from trilith.ingest.sources.json_columns import json_column
 from trilith.ingest.sources.json_values import ENTRY_MEMBERS, TYPED_VALUE, member, names_within
-from trilith.model.values import unified
+from trilith.model.columns.values import unified
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

@@ -26,9 +26,9 @@ from trilith.ingest.stream.clock_errors import (
 )
 from trilith.ingest.stream.events import NO_TIME, NOT, counted_as, only_counted, reject_rows
 from trilith.ingest.stream.time_units import wrong_units
-from trilith.model.event_time import OffsetClock
+from trilith.model.assembly.event_time import OffsetClock
+from trilith.model.columns.values import shown
 from trilith.model.features.rows import InputRows
-from trilith.model.values import shown
 from trilith.ps.stream import Span
 
 if TYPE_CHECKING:
@@ -36,7 +36,7 @@ if TYPE_CHECKING:
 
     from trilith.base.arrays import I64, Bool
     from trilith.ingest.stream.events import EventChunk
-    from trilith.model.event_time import EventTimeSpec
+    from trilith.model.assembly.event_time import EventTimeSpec
 
     # A chunk, and int64[3, n] with its rows' offsets, event times, and a flag for examples that waited for labels.
     Read = tuple[EventChunk, I64]

@@ -13,7 +13,7 @@ import pyarrow.types as pt
 
 from trilith.ingest.arrow import where
 from trilith.ingest.errors import CutShortError
-from trilith.model.values import python_value
+from trilith.model.columns.values import python_value
 from trilith.ps.stream import Span
 
 if TYPE_CHECKING:

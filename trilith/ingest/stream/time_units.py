@@ -13,7 +13,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
     from trilith.base.arrays import I64
-    from trilith.model.event_time import EventTimeSpec
+    from trilith.model.assembly.event_time import EventTimeSpec
 
 # Each unit is a thousandth of the one before.
 _UNITS = ("s", "ms", "us", "ns")

@@ -15,8 +15,8 @@ from trilith.ingest.stream.events import ContentAddressedSource
 from trilith.job.data_notes.ids import IdSample
 from trilith.job.data_notes.label_leakage import LeakageDetector
 from trilith.job.plan import source_columns
-from trilith.model.computed import nondeterminism_warning, nondeterministic_columns
-from trilith.model.event_time import OffsetClock
+from trilith.model.assembly.event_time import OffsetClock
+from trilith.model.columns.computed import nondeterminism_warning, nondeterministic_columns
 from trilith.model.features import FidFeature
 from trilith.model.features.rows import InputRows
 from trilith.model.fids import missing_fid, slot_prefix

@@ -11,13 +11,13 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from trilith.model.arrow import take
+from trilith.model.columns.arrow import take
+from trilith.model.columns.missing import PLACEHOLDERS, USUAL
+from trilith.model.columns.values import SHOWN_CHARS, texts
 from trilith.model.errors import FeatureError
 from trilith.model.features import History, ValueFeature
 from trilith.model.features.entries import is_missing
 from trilith.model.features.rows import InputRows
-from trilith.model.missing import PLACEHOLDERS, USUAL
-from trilith.model.values import SHOWN_CHARS, texts
 from trilith.ps.state.names import MOST_NAME_BYTES
 
 if TYPE_CHECKING:
@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 
     from trilith.base.arrays import I64
     from trilith.job.data_notes.preview import DataPreview
-    from trilith.model.arrow import Column
+    from trilith.model.columns.arrow import Column
     from trilith.model.features import FeatureSpec
 
 # The number of records per partition that are checked before training.

@@ -12,8 +12,8 @@ from trilith.base.units import format_duration
 from trilith.ingest.sources.memory import MemorySource
 from trilith.job.recipe.delay import delay_of
 from trilith.job.schema.document import ErrorLocations
+from trilith.model.assembly.event_time import EventTimeSpec
 from trilith.model.errors import FeatureError
-from trilith.model.event_time import EventTimeSpec
 from trilith.model.features.rows import InputRows
 from trilith.model.recommender.events import EventWeights
 
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping
 
     from trilith.job.data_notes.preview import DataPreview
-    from trilith.model.assemble import ExampleSpec
+    from trilith.model.assembly.assemble import ExampleSpec
 
 
 def check(poll: DataPreview) -> Iterator[str]:

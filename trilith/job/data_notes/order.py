@@ -11,7 +11,7 @@ from trilith.ingest.errors import SourceError
 from trilith.ingest.stream.event_times import timed
 from trilith.ingest.stream.events import close_stream
 from trilith.job.schema.event_source import FilesSource
-from trilith.model.event_time import EventTimeSpec
+from trilith.model.assembly.event_time import EventTimeSpec
 from trilith.ps.stream import title_of
 
 if TYPE_CHECKING:

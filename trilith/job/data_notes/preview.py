@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 
     from trilith.ingest.stream.events import EventChunk, Source
     from trilith.job.schema.job_file import LoadedJob
-    from trilith.model.assemble import ExampleSpec
+    from trilith.model.assembly.assemble import ExampleSpec
 
 
 @dataclass(frozen=True, slots=True)

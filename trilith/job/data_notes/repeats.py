@@ -12,9 +12,9 @@ from trilith.ingest.sources.file_source import FileSource
 from trilith.ingest.stream.events import close_stream, row_text
 from trilith.job.opening.reader import reader_of
 from trilith.job.schema.event_source import FilesSource, unique_column
-from trilith.model.event_time import OffsetClock
+from trilith.model.assembly.event_time import OffsetClock
+from trilith.model.columns.values import identifiers
 from trilith.model.fids import column_fids, missing_fid
-from trilith.model.values import identifiers
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence

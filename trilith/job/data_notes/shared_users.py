@@ -8,8 +8,8 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
+from trilith.model.assembly.event_time import EventTimeSpec
 from trilith.model.errors import FeatureError
-from trilith.model.event_time import EventTimeSpec
 from trilith.model.features.rows import InputRows
 from trilith.model.fids import is_anonymous
 from trilith.model.models.recommender import RecommenderModel

@@ -7,9 +7,9 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from trilith.model.event_time import EventTimeSpec
+from trilith.model.assembly.event_time import EventTimeSpec
+from trilith.model.features.slates import is_in_slate, slate_keys
 from trilith.model.recommender.events import EventWeights
-from trilith.model.slates import is_in_slate, slate_keys
 from trilith.ps.stream import title_of
 
 if TYPE_CHECKING:
@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     import pyarrow as pa
 
     from trilith.job.data_notes.preview import DataPreview
-    from trilith.model.assemble import ExampleSpec
+    from trilith.model.assembly.assemble import ExampleSpec
 
 # A column with fewer distinct values may be a device or country, which adjacent records share by chance.
 _LEAST_IDS = 30

@@ -10,11 +10,11 @@ from typing import TYPE_CHECKING
 import numpy as np
 
 from trilith.ingest.arrow import where
-from trilith.model.event_time import EventTimeSpec
+from trilith.model.assembly.event_time import EventTimeSpec
+from trilith.model.columns.numbers import numbers_of
+from trilith.model.columns.times import AUTO, EXCEL
+from trilith.model.columns.values import shown
 from trilith.model.features.rows import InputRows
-from trilith.model.numbers import numbers_of
-from trilith.model.times import AUTO, EXCEL
-from trilith.model.values import shown
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Sequence

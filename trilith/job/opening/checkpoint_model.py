@@ -13,8 +13,8 @@ from trilith.base.errors import (
     NoCheckpointError,
 )
 from trilith.job.plan import TrainedModel, spread
-from trilith.ps.dense import DenseStore
-from trilith.ps.gradients import check_weights
+from trilith.ps.dense.store import DenseStore
+from trilith.ps.shard.headers import check_weights
 from trilith.ps.store.catalog import CheckpointCatalog
 from trilith.ps.store.compatibility import differences
 from trilith.ps.store.description import describe
@@ -32,7 +32,7 @@ if TYPE_CHECKING:
     from trilith.base.clock import Clock
     from trilith.job.plan import Plan
     from trilith.ps.block.block import Block
-    from trilith.ps.shard_spec import ShardSpec
+    from trilith.ps.shard.spec import ShardSpec
     from trilith.ps.store.location import Location
     from trilith.ps.store.manifest import Manifest, ShardChain
     from trilith.ps.store.rows import BucketRange

@@ -13,7 +13,7 @@ from trilith.job.recipe.examples import draws_negatives, event_time_of, unjoined
 from trilith.job.recipe.recommender import feed_events, is_feed
 from trilith.job.schema.columns import named_columns
 from trilith.job.schema.live_sources import EmbeddedLogSource
-from trilith.model.event_time import OffsetClock
+from trilith.model.assembly.event_time import OffsetClock
 
 if TYPE_CHECKING:
     from trilith.job.schema.document import ErrorLocations

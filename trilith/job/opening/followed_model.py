@@ -17,7 +17,7 @@ from trilith.job.plan import TrainedModel
 from trilith.job.schema.compatibility import require, setting_warnings
 from trilith.job.schema.document import ErrorLocations
 from trilith.job.schema.job_file import parse_job
-from trilith.model.computed import other_source
+from trilith.model.columns.computed import other_source
 from trilith.ps.store.catalog import CheckpointCatalog
 from trilith.ps.store.compatibility import differences
 from trilith.ps.store.description import describe

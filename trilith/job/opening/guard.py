@@ -10,7 +10,7 @@ if TYPE_CHECKING:
 
     from trilith.job.schema.document import ErrorLocations
     from trilith.job.schema.job_file import LoadedJob
-    from trilith.model.checks import ColumnCheckSection
+    from trilith.model.assembly.checks import ColumnCheckSection
     from trilith.worker.guard.settings import GuardSection
 
 _LEAST_WINDOW_S = 1.0

@@ -19,7 +19,7 @@ from trilith.job.recipe.state import tallied_columns
 from trilith.job.schema.document import ErrorLocations
 from trilith.job.schema.join import MOST_PARTITIONS
 from trilith.job.schema.live_sources import EmbeddedLogSource
-from trilith.model.event_time import EventTimeSpec
+from trilith.model.assembly.event_time import EventTimeSpec
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence

@@ -9,7 +9,7 @@ from trilith.job.opening.feedback import reads_examples
 from trilith.job.opening.runtime import logged_impressions
 from trilith.job.recipe.examples import draws_negatives
 from trilith.job.schema.columns import logged_position, named_columns
-from trilith.model.served_scores import ServedScores
+from trilith.model.assembly.served_scores import ServedScores
 from trilith.worker.metrics.spec import LoopSpec
 
 if TYPE_CHECKING:

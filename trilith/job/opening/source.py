@@ -36,8 +36,8 @@ from trilith.job.schema.compatibility import require
 from trilith.job.schema.document import url_or_path
 from trilith.job.schema.live_sources import EmbeddedLogSource, KafkaSourceSection
 from trilith.job.schema.sources import MovieLensSource, MovieTweetingsSource, ParquetSource
-from trilith.model.arrow import is_list
-from trilith.model.event_time import EventTimeSpec
+from trilith.model.assembly.event_time import EventTimeSpec
+from trilith.model.columns.arrow import is_list
 from trilith.model.models.recommender import RecommenderModel
 
 if TYPE_CHECKING:

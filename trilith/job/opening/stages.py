@@ -17,8 +17,8 @@ from trilith.job.recipe.examples import drawn_items, event_time_of, feature_spec
 from trilith.job.recipe.feature_slots import feature_slots
 from trilith.job.schema.document import ErrorLocations
 from trilith.job.schema.live_sources import EmbeddedLogSource, KafkaSourceSection
-from trilith.model.event_time import OffsetClock
-from trilith.model.explode import LABEL
+from trilith.model.assembly.event_time import OffsetClock
+from trilith.model.assembly.explode import LABEL
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from trilith.job.schema.document import KeyPath
     from trilith.job.schema.job_file import LoadedJob
     from trilith.job.schema.sources import StagesSection
-    from trilith.model.event_time import EventTimeSpec
+    from trilith.model.assembly.event_time import EventTimeSpec
 
 _US = 1_000_000
 _HISTORY = ("stages", "history")

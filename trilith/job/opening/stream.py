@@ -25,8 +25,8 @@ from trilith.ingest.stream.events import DEFAULT_CHUNK_ROWS, LiveSource, only_co
 from trilith.job.plan import source_columns
 from trilith.job.recipe.delay import waiting_folder
 from trilith.job.recipe.training_mode import batch_sizes
-from trilith.model.assemble import concatenated
-from trilith.model.event_time import OffsetClock
+from trilith.model.assembly.assemble import concatenated
+from trilith.model.assembly.event_time import OffsetClock
 from trilith.model.pipeline import Pipeline
 from trilith.ps.stream import oldest
 from trilith.worker.stream.batching import Sizes, batches_at_once

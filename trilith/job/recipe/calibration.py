@@ -10,7 +10,7 @@ import pyarrow as pa
 from trilith.job.schema.problems import did_you_mean
 from trilith.model.features import Categorical
 from trilith.model.features.rows import InputRows
-from trilith.model.platt import PlattScaling
+from trilith.model.stages.platt import PlattScaling
 
 if TYPE_CHECKING:
     from trilith.job.schema.document import ErrorLocations

@@ -13,18 +13,18 @@ from trilith.job.model_recipe import LEGACY_VERSION, Decision, ModelRecipe
 from trilith.job.recipe.examples import heads_of
 from trilith.job.recipe.negatives import sampling_of
 from trilith.model.features.statistic import VIEW
-from trilith.model.floor import FLOOR
-from trilith.model.heads import HeadsLoss
+from trilith.model.labeling.heads import HeadsLoss
 from trilith.model.loss import LOGISTIC, LOSSES
 from trilith.model.models import MODELS
 from trilith.model.models.dcn import DcnModel
 from trilith.model.models.deepfm import DeepFmModel
 from trilith.model.models.linear import LINEAR
 from trilith.model.pipeline import Pipeline
-from trilith.model.stacking import STACKING, Stacking
-from trilith.model.stage import PipelineSpec
-from trilith.ps.initializers import Initializer
+from trilith.model.stages.floor import FLOOR
+from trilith.model.stages.stacking import STACKING, Stacking
+from trilith.model.stages.stage import PipelineSpec
 from trilith.ps.optimizers import BASE_RATE, OPTIMIZERS, AdaGrad, FtrlProximal, Kalman, Sgd
+from trilith.ps.optimizers.initializers import Initializer
 
 if TYPE_CHECKING:
     from collections.abc import Callable

@@ -8,7 +8,7 @@ from trilith.job.recipe.examples import event_time_of, label_of
 from trilith.job.recipe.recommender import is_feed
 from trilith.job.recipe.slates import slates_of
 from trilith.job.schema.document import ErrorLocations, url_or_path
-from trilith.model.event_time import EventTimeSpec
+from trilith.model.assembly.event_time import EventTimeSpec
 from trilith.model.models.recommender import RecommenderModel
 
 if TYPE_CHECKING:

@@ -9,9 +9,9 @@ from typing import TYPE_CHECKING
 from trilith.ingest.stream.events import live
 from trilith.job.recipe.examples import event_time_of
 from trilith.job.schema.compatibility import require
-from trilith.model.event_time import OffsetClock
-from trilith.model.label_delay import LabelDelay
-from trilith.model.missing import USUAL_MISSING, MissingTexts
+from trilith.model.assembly.event_time import OffsetClock
+from trilith.model.assembly.label_delay import LabelDelay
+from trilith.model.columns.missing import USUAL_MISSING, MissingTexts
 from trilith.ps.store.local import LocalLocation
 from trilith.ps.store.names import WAITING
 from trilith.ps.store.opening import open_location

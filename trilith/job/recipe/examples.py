@@ -11,18 +11,18 @@ from trilith.ingest.sources.passes import name_in_source
 from trilith.job.recipe.recommender import event_weights, feed_events, selection_rules
 from trilith.job.schema.events import EVENT_TIMES
 from trilith.job.schema.problems import did_you_mean
-from trilith.model.catalog_updates import UpdateRule
-from trilith.model.computed import ComputedColumn, imported
-from trilith.model.event_time import EventTimeSpec, OffsetClock
-from trilith.model.explode import LABEL
+from trilith.model.assembly.catalog_updates import UpdateRule
+from trilith.model.assembly.event_time import EventTimeSpec, OffsetClock
+from trilith.model.assembly.explode import LABEL
+from trilith.model.columns.computed import ComputedColumn, imported
+from trilith.model.columns.missing import USUAL_MISSING, MissingTexts
 from trilith.model.features import FeatureSpec, ValueFeature
 from trilith.model.features.history import History
 from trilith.model.features.numeric import STANDARDIZED, Numeric
 from trilith.model.features.vector import EncodedText
-from trilith.model.heads import Head, HeadLabels
-from trilith.model.labels import LabelSpec
+from trilith.model.labeling.heads import Head, HeadLabels
+from trilith.model.labeling.labels import LabelSpec
 from trilith.model.loss import LOSSES
-from trilith.model.missing import USUAL_MISSING, MissingTexts
 from trilith.model.models.recommender import RecommenderModel
 from trilith.worker.stream.event_keys import UniqueEvents
 
@@ -34,7 +34,7 @@ if TYPE_CHECKING:
     from trilith.job.schema.document import ErrorLocations
     from trilith.job.schema.event_source import UniqueSection
     from trilith.job.schema.job_file import LoadedJob
-    from trilith.model.explode import ExplodeSpec
+    from trilith.model.assembly.explode import ExplodeSpec
     from trilith.model.features import Feature
     from trilith.ps.features import Features
 

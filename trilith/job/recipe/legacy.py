@@ -13,7 +13,7 @@ from trilith.job.model_recipe import (
 )
 from trilith.job.recipe.slates import NO_SLATES, slates_of
 from trilith.model.features.statistic import Statistic
-from trilith.model.stacking import STACKING
+from trilith.model.stages.stacking import STACKING
 from trilith.ps.optimizers import BASE_RATE
 
 if TYPE_CHECKING:

@@ -14,7 +14,7 @@ from trilith.job.recipe.intercept import INTERCEPT
 from trilith.job.schema.problems import did_you_mean
 from trilith.model.features.numeric import Numeric
 from trilith.model.features.pair_counts import MOST_PAIRS, Buckets, Ids, PairCounts, PairsSection
-from trilith.model.label_shares import LabelShares
+from trilith.model.labeling.shares import LabelShares
 from trilith.model.loss import NumericLoss
 
 if TYPE_CHECKING:

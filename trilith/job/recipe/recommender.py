@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 
 from trilith.job.schema.problems import did_you_mean
 from trilith.model.features import Bucketised, Categorical, DayOfWeek, HourOfDay
-from trilith.model.labels import LabelSpec
+from trilith.model.labeling.labels import LabelSpec
 from trilith.model.models.recommender import RecommenderModel, Recommending
 from trilith.model.recommender.events import EventWeights
 from trilith.model.recommender.exposure import Exposure
@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from trilith.job.schema.job_file import LoadedJob
     from trilith.model.features import FeatureLayout, FeatureSpec
     from trilith.model.model import Model
-    from trilith.ps.shard_spec import ShardSpec
+    from trilith.ps.shard.spec import ShardSpec
 
 _CONTEXT_KINDS = tuple(one.kind for one in (Categorical, Bucketised, HourOfDay, DayOfWeek))
 

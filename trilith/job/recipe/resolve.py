@@ -22,15 +22,15 @@ from trilith.job.recipe.stacking import decide_stacking
 from trilith.job.recipe.statistics import with_statistics
 from trilith.job.schema.event_source import FilesSource
 from trilith.model.features.rows import InputRows
-from trilith.model.labels import FROM_ONE, STANDARD, USUAL_ENCODING, encodings_of
+from trilith.model.labeling.labels import FROM_ONE, STANDARD, USUAL_ENCODING, encodings_of
 from trilith.model.loss import LOSSES
 
 if TYPE_CHECKING:
     from trilith.job.model_recipe import RecipeInputs
     from trilith.job.schema.job_file import LoadedJob
     from trilith.model.features import FeatureSpec
-    from trilith.model.heads import HeadLabels
-    from trilith.model.labels import LabelSpec
+    from trilith.model.labeling.heads import HeadLabels
+    from trilith.model.labeling.labels import LabelSpec
     from trilith.ps.store.description import ModelDescription
 
 # The most chunks that are read to confirm the encoding 1/2. A chunk has about 8,000 records.

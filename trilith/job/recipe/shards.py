@@ -18,14 +18,14 @@ from trilith.job.schema.features import FidFeatureSection
 from trilith.job.schema.parameters import InitializerSection, TableSection
 from trilith.job.schema.problems import did_you_mean
 from trilith.model.features import describe_features
-from trilith.model.sample_weights import HISTOGRAM
+from trilith.model.labeling.sample_weights import HISTOGRAM
 from trilith.ps.admission import AdmitAfter, AdmitAll, AdmitWithProbability
-from trilith.ps.buckets import specs_by_shard
-from trilith.ps.dense import DenseSpec
+from trilith.ps.dense.spec import DenseSpec
 from trilith.ps.features import reserved_features
-from trilith.ps.initializers import Initializer
 from trilith.ps.optimizers import GAINS, Kalman, QuantileSketch, RunningMean, Sgd
-from trilith.ps.shard import ShardSpec
+from trilith.ps.optimizers.initializers import Initializer
+from trilith.ps.shard.buckets import specs_by_shard
+from trilith.ps.shard.shard import ShardSpec
 from trilith.ps.state.names import name_tables, name_tables_in
 from trilith.ps.store.description import ttl_in
 from trilith.ps.table.spec import SlotPolicy, TableSpec

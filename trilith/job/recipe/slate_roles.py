@@ -13,9 +13,9 @@ from trilith.ingest.stream.events import close_stream
 from trilith.job.model_recipe import SlateRoles
 from trilith.job.recipe.examples import has_clock
 from trilith.job.schema.slates import SlatesSection
+from trilith.model.columns.values import identifiers
+from trilith.model.features.slates import slate_keys
 from trilith.model.fids import MISSING_IDENTITY, column_fids
-from trilith.model.slates import slate_keys
-from trilith.model.values import identifiers
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Generator, Iterable, Sequence

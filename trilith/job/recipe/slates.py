@@ -10,12 +10,12 @@ from trilith.ingest.joiner.spec import ITEM, POSITION, REQUEST
 from trilith.job.model_recipe import LEGACY_VERSION, Decision, Slates
 from trilith.job.recipe.examples import draws_negatives
 from trilith.job.recipe.recommender import is_feed
-from trilith.model.slates import DRAWN_SLATE, LEAST_MEAN_SIZE, is_in_slate, slate_keys
+from trilith.model.features.slates import DRAWN_SLATE, LEAST_MEAN_SIZE, is_in_slate, slate_keys
 
 if TYPE_CHECKING:
     from trilith.job.model_recipe import RecipeInputs
     from trilith.job.schema.job_file import LoadedJob
-    from trilith.model.missing import MissingTexts
+    from trilith.model.columns.missing import MissingTexts
 
 _KEY = "slates"
 NO_SLATES = Decision[Slates | None](None, "the model was defined without them", _KEY)

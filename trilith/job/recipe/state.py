@@ -10,7 +10,7 @@ from trilith.job.recipe.recommender import has_selection_rules
 from trilith.job.schema.columns import named_columns
 from trilith.model.features import ENRICHERS
 from trilith.model.features.pair_counts import PairCounts
-from trilith.model.retrieval_logs import retrieval_logs
+from trilith.model.recommender.retrieval_logs import retrieval_logs
 from trilith.ps.merge_rules import Overwrite
 from trilith.ps.state.names import name_tables_in
 from trilith.ps.state.tables import state_table
@@ -23,8 +23,8 @@ if TYPE_CHECKING:
     from trilith.job.schema.job_file import LoadedJob
     from trilith.model.features import FeatureSpec
     from trilith.model.features.enricher import Enricher
-    from trilith.model.retrieval_logs import RetrievalLog
-    from trilith.ps.shard_spec import ShardSpec
+    from trilith.model.recommender.retrieval_logs import RetrievalLog
+    from trilith.ps.shard.spec import ShardSpec
     from trilith.worker.stream.event_keys import UniqueEvents
 
 

@@ -27,8 +27,8 @@ if TYPE_CHECKING:
     from trilith.job.schema.document import ErrorLocations
     from trilith.model.features import FeatureSpec
     from trilith.model.features.statistic import Context, Measure
-    from trilith.model.heads import HeadLabels
-    from trilith.model.labels import LabelSpec
+    from trilith.model.labeling.heads import HeadLabels
+    from trilith.model.labeling.labels import LabelSpec
 
 _PATH = ("statistics",)
 _LEGACY_LIMIT = 256

@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from trilith.job.schema.train_section import TrainSection
     from trilith.model.features import FeatureSpec
     from trilith.ps.optimizers import Optimizer
-    from trilith.ps.shard import ShardSpec
+    from trilith.ps.shard.shard import ShardSpec
     from trilith.ps.table.spec import TableSpec
     from trilith.worker.grain import Grain
 

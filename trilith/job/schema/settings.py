@@ -25,11 +25,11 @@ from trilith.job.schema.section import PydanticSection
 from trilith.job.schema.slates import SlatesSection
 from trilith.job.schema.sources import SourceSection, StagesSection
 from trilith.job.schema.train_section import TrainSection
+from trilith.model.assembly.explode import ExplodeSpec
 from trilith.model.bandit.options import BanditSection
-from trilith.model.explode import ExplodeSpec
 from trilith.model.features.pair_counts import PairsSection
 from trilith.model.features.statistics import StatisticsSection
-from trilith.model.sample_weights import WeightSpec
+from trilith.model.labeling.sample_weights import WeightSpec
 from trilith.ps.store.settings import InitFromSection, StoreSection
 from trilith.serving.config import ServingConfig
 from trilith.worker.guard.settings import GuardSection

@@ -4,7 +4,7 @@ from pathlib import Path
 from typing import Annotated, Literal
 
 from trilith.base.section import Count, Duration, Size, Text, bounded, key, section, written_as
-from trilith.model.label_delay import LabelDelay
+from trilith.model.assembly.label_delay import LabelDelay
 from trilith.worker.alignment import MAX_WAIT_S
 from trilith.worker.metrics.spec import MetricsSpec
 from trilith.worker.stream.batching import Growth

@@ -17,8 +17,8 @@ from trilith.model.bandit.kernels.posterior import BLOCK_ROWS, Terms, learn, pre
 from trilith.model.bandit.solved_heads import SolvedHeads
 from trilith.model.batch import Gradients
 from trilith.model.model import DenseShape
-from trilith.model.normalised import earlier_log_odds
-from trilith.model.scratch import SavedForward
+from trilith.model.models.scratch import SavedForward
+from trilith.model.stages.normalized import earlier_log_odds
 from trilith.ps.optimizers import Sgd
 
 if TYPE_CHECKING:

@@ -6,8 +6,8 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
+from trilith.base.arrays import for_kernel
 from trilith.model.bandit.kernels.posterior import solve_heads
-from trilith.ps.table.arrays import for_kernel
 
 if TYPE_CHECKING:
     from collections.abc import Sequence

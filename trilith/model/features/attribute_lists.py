@@ -7,23 +7,23 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from trilith.model.arrow import nulls
 from trilith.model.batch import FidColumn
+from trilith.model.columns.arrow import nulls
 from trilith.model.features.attributes import AttributeEnricher, crosses_of
 from trilith.model.features.categorical import MultiValued
 from trilith.model.features.enricher import Enriched, served_column
 from trilith.model.features.entries import as_lists, identities, is_missing, latest_sources
 from trilith.model.fids import slot_prefix
-from trilith.ps.event_order import ORDER_WORDS
 from trilith.ps.merge_rules import KeepLatest
+from trilith.ps.state.event_order import ORDER_WORDS
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
     from typing import Self
 
     from trilith.base.arrays import F32, I64
-    from trilith.model.arrow import Column
     from trilith.model.batch import Batch
+    from trilith.model.columns.arrow import Column
     from trilith.model.features.cross import Cross
     from trilith.model.features.enricher import Examples, Keys, Pull
     from trilith.model.features.rows import InputRows

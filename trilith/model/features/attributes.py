@@ -10,6 +10,7 @@ import pyarrow as pa
 from xxhash import xxh3_64_intdigest
 
 from trilith.model.batch import FidColumn
+from trilith.model.columns.numbers import numbers_of
 from trilith.model.features.cross import Cross
 from trilith.model.features.enricher import Enriched, Enricher, Examples, served_column
 from trilith.model.features.entries import (
@@ -22,7 +23,6 @@ from trilith.model.features.entries import (
 from trilith.model.features.exact_numbers import Exact, packed, unpacked
 from trilith.model.features.feature import DenseFeature, FidFeature
 from trilith.model.fids import IDENTITY_MASK, slot_prefix
-from trilith.model.numbers import numbers_of
 from trilith.ps.merge_rules import AppendLatest
 
 if TYPE_CHECKING:
@@ -30,8 +30,8 @@ if TYPE_CHECKING:
     from typing import Self
 
     from trilith.base.arrays import F32
-    from trilith.model.arrow import Column
     from trilith.model.batch import Batch
+    from trilith.model.columns.arrow import Column
     from trilith.model.features.enricher import Keys, Pull
     from trilith.model.features.feature import Feature
     from trilith.model.features.numeric import Numeric

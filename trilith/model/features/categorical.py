@@ -8,8 +8,10 @@ import numpy as np
 import pyarrow.types as pt
 
 from trilith.base.section import Name, key, section
-from trilith.model.arrow import is_list, lists_of
 from trilith.model.batch import FidColumn
+from trilith.model.columns.arrow import is_list, lists_of
+from trilith.model.columns.list_parsing import NO_LIST, parts_of
+from trilith.model.columns.values import identifiers
 from trilith.model.errors import FeatureError
 from trilith.model.features.feature import (
     DEFAULT_TABLE,
@@ -20,14 +22,12 @@ from trilith.model.features.feature import (
 )
 from trilith.model.features.rows import NOT_TEXT
 from trilith.model.fids import column_fids, missing_fid, slot_prefix
-from trilith.model.list_parsing import NO_LIST, parts_of
-from trilith.model.values import identifiers
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
     from trilith.base.arrays import I64, U64, Bool
-    from trilith.model.arrow import Column
+    from trilith.model.columns.arrow import Column
     from trilith.model.features.rows import InputRows
 
 
@@ -110,7 +110,7 @@ class MultiValued(ValueFeature):
         """Return the feature IDs of each example's values. Raises FeatureError if the column is missing.
 
         Strings are split at the separator and stripped, also inside lists. Python and JSON list literals are
-        parsed (model.list_parsing), and a scalar is a list of one. Missing and empty values are dropped, so
+        parsed (model.columns.list_parsing), and a scalar is a list of one. Missing and empty values are dropped, so
         an example may have none. Repeated values count each time.
         """
         del done

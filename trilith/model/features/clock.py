@@ -6,10 +6,10 @@ from typing import TYPE_CHECKING
 
 from trilith.base.section import key, section
 from trilith.model.batch import FidColumn
+from trilith.model.columns.zones import zone_named
 from trilith.model.errors import FeatureError
 from trilith.model.features.feature import DEFAULT_TABLE, FidFeature, number
 from trilith.model.fids import integer_fids, slot_prefix
-from trilith.model.zones import zone_named
 
 if TYPE_CHECKING:
     from collections.abc import Mapping

@@ -8,9 +8,9 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from trilith.model.arrow import nulls
+from trilith.model.columns.arrow import nulls
+from trilith.model.columns.packed import members_of, pack, packed_name, unpack
 from trilith.model.features.enricher import Enricher
-from trilith.model.packed import members_of, pack, packed_name, unpack
 
 if TYPE_CHECKING:
     from collections.abc import Mapping

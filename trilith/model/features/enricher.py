@@ -9,16 +9,16 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import numpy as np
 
 from trilith.model.features.feature import FidFeature
+from trilith.model.features.lookup import LookupBuilder
 from trilith.model.fids import is_anonymous
 from trilith.model.kernels.counters import slate_offsets
-from trilith.model.lookup import LookupBuilder
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
 
     from trilith.base.arrays import F32, F64, I64, U64, Bool
-    from trilith.model.arrow import Column
     from trilith.model.batch import Batch, FidColumn
+    from trilith.model.columns.arrow import Column
     from trilith.model.features.feature import Feature
     from trilith.model.features.rows import InputRows
     from trilith.ps.merge_rules import MergeRule

@@ -7,16 +7,16 @@ from typing import TYPE_CHECKING, NamedTuple
 import numpy as np
 import pyarrow as pa
 
-from trilith.model.arrow import Lists
 from trilith.model.batch import FidColumn
+from trilith.model.columns.arrow import Lists
 from trilith.model.fids import IDENTITY_MASK, MISSING_IDENTITY
 from trilith.model.kernels.sequences import look_up_and_record
-from trilith.ps.event_order import ENTRY, ORDER_WORDS, orders_of
 from trilith.ps.merge_rules import words_of
+from trilith.ps.state.event_order import ENTRY, ORDER_WORDS, orders_of
 
 if TYPE_CHECKING:
     from trilith.base.arrays import F32, I64, U64, Bool
-    from trilith.model.arrow import Column
+    from trilith.model.columns.arrow import Column
     from trilith.model.features.enricher import Examples
 
 # The words that one entry takes in a row, with its event order.

@@ -14,14 +14,14 @@ import numpy.typing as npt
 import pyarrow as pa
 import pyarrow.types as pt
 
-from trilith.model.arrow import plain, take
-from trilith.model.numbers import numbers_of
-from trilith.model.values import texts
+from trilith.model.columns.arrow import plain, take
+from trilith.model.columns.numbers import numbers_of
+from trilith.model.columns.values import texts
 
 if TYPE_CHECKING:
     from trilith.base.arrays import F32, U64
-    from trilith.model.arrow import Column
-    from trilith.model.missing import MissingTexts
+    from trilith.model.columns.arrow import Column
+    from trilith.model.columns.missing import MissingTexts
 
 Exact: TypeAlias = npt.NDArray[np.complex128]
 

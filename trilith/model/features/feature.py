@@ -14,8 +14,8 @@ if TYPE_CHECKING:
     from typing import Self
 
     from trilith.base.arrays import F32, U64
-    from trilith.model.arrow import Column
     from trilith.model.batch import FidColumn
+    from trilith.model.columns.arrow import Column
     from trilith.model.features.rows import InputRows
 
 DEFAULT_TABLE = "embedding"
@@ -227,7 +227,7 @@ class DenseFeature(Feature):
 
     @property
     def normalised(self) -> bool:
-        """Whether the feature is quantile-normalized from the stream (model.normalised)."""
+        """Whether the feature is quantile-normalized from the stream (model.stages.normalized)."""
         return False
 
     @property

@@ -8,8 +8,8 @@ from typing import TYPE_CHECKING
 import numpy as np
 
 from trilith.base.section import Name, key, section
-from trilith.model.arrow import nulls
 from trilith.model.batch import Batch, FidColumn
+from trilith.model.columns.arrow import nulls
 from trilith.model.features.categorical import MultiValued
 from trilith.model.features.enricher import Enriched, Enricher, Examples, served_column
 from trilith.model.features.entries import (
@@ -34,7 +34,7 @@ if TYPE_CHECKING:
     from typing import Self
 
     from trilith.base.arrays import F32, U64
-    from trilith.model.arrow import Column
+    from trilith.model.columns.arrow import Column
     from trilith.model.features.enricher import Keys, Pull
     from trilith.model.features.feature import Feature
     from trilith.model.features.rows import InputRows

@@ -12,7 +12,7 @@ if TYPE_CHECKING:
 
     from trilith.model.features.feature import AnyPooling, Feature
     from trilith.model.selection import SelectionRules
-    from trilith.ps.dense import Parts
+    from trilith.ps.dense.spec import Parts
 
 
 @dataclass(frozen=True, slots=True)

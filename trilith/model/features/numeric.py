@@ -9,6 +9,7 @@ import numpy as np
 
 from trilith.base.section import Name, bounded, key, section
 from trilith.model.batch import FidColumn
+from trilith.model.columns.formatted_numbers import ambiguous_numbers
 from trilith.model.errors import FeatureError
 from trilith.model.features.feature import (
     DEFAULT_TABLE,
@@ -18,15 +19,14 @@ from trilith.model.features.feature import (
     number,
 )
 from trilith.model.fids import integer_fids, missing_fid, slot_prefix
-from trilith.model.formatted_numbers import ambiguous_numbers
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
     from typing import Self
 
     from trilith.base.arrays import F32, F64, I64, Bool
+    from trilith.model.columns.numbers import Numbers
     from trilith.model.features.rows import InputRows
-    from trilith.model.numbers import Numbers
 
 Transform = Literal["none", "log1p", "signed_log1p", "sqrt"]
 Buckets = Literal["log2", "criteo"]

@@ -109,7 +109,7 @@ class PairCounts(CountingEnricher):
     """A component that counts labels by key, where a key has one member or two.
 
     labels: The column of each counted label, by its name. first: The dense column of the first input.
-    shares: The conversion of the model's only label, if that is numeric (model.label_shares).
+    shares: The conversion of the model's only label, if that is numeric (model.labeling.shares).
     """
 
     counted: tuple[tuple[Member, ...], ...]

@@ -7,12 +7,12 @@ from typing import TYPE_CHECKING, NamedTuple
 import numpy as np
 import pyarrow.types as pt
 
-from trilith.model.arrow import is_list, lists_of, take
+from trilith.model.columns.arrow import is_list, lists_of, take
+from trilith.model.columns.missing import USUAL_MISSING
+from trilith.model.columns.numbers import numbers_of
+from trilith.model.columns.packed import members_of
+from trilith.model.columns.values import identifiers, python_value
 from trilith.model.errors import FeatureError
-from trilith.model.missing import USUAL_MISSING
-from trilith.model.numbers import numbers_of
-from trilith.model.packed import members_of
-from trilith.model.values import identifiers, python_value
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
@@ -20,9 +20,9 @@ if TYPE_CHECKING:
     import pyarrow as pa
 
     from trilith.base.arrays import I64, Bool
-    from trilith.model.arrow import Column
-    from trilith.model.missing import MissingTexts
-    from trilith.model.numbers import Numbers
+    from trilith.model.columns.arrow import Column
+    from trilith.model.columns.missing import MissingTexts
+    from trilith.model.columns.numbers import Numbers
 
 NOT_TEXT = "is bytes that are not UTF-8, an object, or a date beyond the year 9999"
 _SEVERAL = "holds several values where one is needed; a multi_valued feature takes them"
@@ -71,7 +71,7 @@ class InputRows:
         self.event_ts_us = event_ts_us
         self.missing = missing
         self.rejections: dict[int, Rejection] = {}
-        # The encoding of each binary label column (model.labels), and the warnings about labels.
+        # The encoding of each binary label column (model.labeling.labels), and the warnings about labels.
         self.encodings: Mapping[str, str] = {}
         self.notes: set[str] = set()
         self._columns = columns

@@ -12,7 +12,8 @@ import numpy as np
 import pyarrow as pa
 
 from trilith.model.batch import FidColumn
-from trilith.model.computed import SUBJECT, with_computed
+from trilith.model.columns.computed import SUBJECT, with_computed
+from trilith.model.columns.missing import USUAL_MISSING, MissingTexts
 from trilith.model.errors import FeatureError
 from trilith.model.features.counted import CountingEnricher
 from trilith.model.features.enricher import Enricher, Enrichment
@@ -22,16 +23,15 @@ from trilith.model.features.layout import FeatureLayout, FidField
 from trilith.model.features.numeric import Numeric
 from trilith.model.features.pair_counts import PairCounts
 from trilith.model.features.rows import InputRows
+from trilith.model.features.slates import slate_keys
 from trilith.model.features.statistics import Statistics
-from trilith.model.missing import USUAL_MISSING, MissingTexts
-from trilith.model.slates import slate_keys
 from trilith.ps.features import FeatureDescription
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
 
     from trilith.base.arrays import F32, I64, U64
-    from trilith.model.computed import ComputedColumn
+    from trilith.model.columns.computed import ComputedColumn
     from trilith.model.features.feature import Feature
     from trilith.model.features.rows import Rejection
     from trilith.model.selection import SelectionRules
@@ -190,7 +190,7 @@ class FeatureSpec:
         return tuple(name for one in self.enrichers for name in one.served_columns)
 
     def slate_keys(self, columns: pa.RecordBatch) -> U64:
-        """Return a key for each row that is equal within a slate; see model.slates."""
+        """Return a key for each row that is equal within a slate; see model.features.slates."""
         return slate_keys(columns, self.slate_columns, self.missing)
 
     @cached_property
@@ -268,7 +268,7 @@ class FeatureSpec:
     def with_computed(
         self, columns: pa.RecordBatch, shared: pa.RecordBatch | None = None
     ) -> tuple[pa.RecordBatch, pa.RecordBatch | None]:
-        """Add the computed columns (model.computed) that extract() expects. Raises FeatureError."""
+        """Add the computed columns (model.columns.computed) that extract() expects. Raises FeatureError."""
         if not self.computed:
             return columns, shared
         return with_computed(self.computed, columns, shared, self.missing)

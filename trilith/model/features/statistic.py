@@ -10,8 +10,8 @@ import numpy as np
 
 from trilith.base.section import section
 from trilith.base.units import format_duration
+from trilith.model.columns.numbers import numbers_of
 from trilith.model.features.feature import DenseFeature
-from trilith.model.numbers import numbers_of
 
 if TYPE_CHECKING:
     from trilith.base.arrays import F32

@@ -20,10 +20,10 @@ from trilith.model.features.statistic import VIEW, CounterKey, Statistic
 from trilith.model.kernels import counters as counter_kernels
 from trilith.model.kernels import slates as slate_kernels
 from trilith.model.kernels.fids import cross_fids
-from trilith.ps.event_order import orders_of
 from trilith.ps.kernels.counters import MOST_TICK, TICK_S
 from trilith.ps.merge_rules import words_of
 from trilith.ps.state.counters import LARGEST_NUMBER, LAST, WindowedCounters, parts_of
+from trilith.ps.state.event_order import orders_of
 from trilith.ps.state.tables import state_table
 
 if TYPE_CHECKING:

@@ -12,7 +12,9 @@ import pyarrow.compute as pc
 import pyarrow.types as pt
 
 from trilith.base.section import Name, Text, key, section
-from trilith.model.arrow import Lists, dictionary, is_list, lists_of, plain, take, trimmed
+from trilith.model.columns.arrow import Lists, dictionary, is_list, lists_of, plain, take, trimmed
+from trilith.model.columns.numbers import numbers_of
+from trilith.model.columns.values import texts
 from trilith.model.encoder.files import DEFAULT_ENCODER, EncoderSpec, encoder_files
 from trilith.model.encoder.recipe import FALLBACK_TOKENS
 from trilith.model.encoder.text_encoder import TextEncoder, text_encoder
@@ -23,10 +25,8 @@ from trilith.model.features.entries import latest_sources
 from trilith.model.features.feature import DenseFeature, attribute_key
 from trilith.model.features.numeric import LARGEST_INPUT
 from trilith.model.features.rows import NOT_TEXT
-from trilith.model.numbers import numbers_of
-from trilith.model.values import texts
-from trilith.ps.event_order import ORDER_WORDS
 from trilith.ps.merge_rules import KeepLatest
+from trilith.ps.state.event_order import ORDER_WORDS
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -34,8 +34,8 @@ if TYPE_CHECKING:
     from typing import Self
 
     from trilith.base.arrays import F32, I64
-    from trilith.model.arrow import Column
     from trilith.model.batch import Batch
+    from trilith.model.columns.arrow import Column
     from trilith.model.features.enricher import Examples, Keys, Pull
     from trilith.model.features.rows import InputRows
     from trilith.model.features.spec import FeatureSpec

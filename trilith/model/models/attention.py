@@ -7,11 +7,11 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
+from trilith.base.arrays import for_kernel
 from trilith.model.kernels.attention import PLACES, UNITS, attend, attend_gradient
 from trilith.model.model import DenseShape
 from trilith.model.models.embedding import offsets_of
-from trilith.model.scratch import Scratch
-from trilith.ps.table.arrays import for_kernel
+from trilith.model.models.scratch import Scratch
 
 if TYPE_CHECKING:
     from collections.abc import Mapping

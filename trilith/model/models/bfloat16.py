@@ -9,12 +9,12 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
+from trilith.base.arrays import for_kernel
 from trilith.base.jit.kernel_target import native_target
 from trilith.model.models.kernels.bfloat16 import BLOCK, multiply, sum_outer_products
 from trilith.model.models.kernels.pair_tile import COLUMNS, ROWS
+from trilith.model.models.scratch import Scratch
 from trilith.model.products import FLOAT32, Products
-from trilith.model.scratch import Scratch
-from trilith.ps.table.arrays import for_kernel
 
 if TYPE_CHECKING:
     from trilith.base.arrays import F32

@@ -13,7 +13,7 @@ import numpy as np
 from trilith.base.section import section
 from trilith.model.batch import Gradients
 from trilith.model.models.options import ModelOptions, kind_key
-from trilith.model.scratch import SavedForward
+from trilith.model.models.scratch import SavedForward
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence

@@ -16,8 +16,8 @@ if TYPE_CHECKING:
     from trilith.base.arrays import F32
     from trilith.model.batch import Inputs
     from trilith.model.graph import Value
-    from trilith.model.scratch import Scratch
-    from trilith.ps.dense import Parts
+    from trilith.model.models.scratch import Scratch
+    from trilith.ps.dense.spec import Parts
 
 
 class CrossNet:

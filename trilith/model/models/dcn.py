@@ -23,7 +23,7 @@ from trilith.model.models.options import (
     hidden_key,
     kind_key,
 )
-from trilith.model.scratch import SavedForward, Scratch
+from trilith.model.models.scratch import SavedForward, Scratch
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence

@@ -16,16 +16,16 @@ from trilith.model.models.mlp import Mlp
 from trilith.model.models.multi_head import MultiHeadDeepFm
 from trilith.model.models.options import ModelOptions, Widths, dim_key, hidden_key, kind_key
 from trilith.model.models.pairs import PairEmbedding
+from trilith.model.models.scratch import SavedForward, Scratch
 from trilith.model.models.shared_product import SharedProduct
-from trilith.model.scratch import SavedForward, Scratch
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
     from trilith.base.arrays import F32, I64
     from trilith.model.batch import Inputs
-    from trilith.model.candidates import Candidates
     from trilith.model.features import FeatureLayout
+    from trilith.model.features.candidates import Candidates
     from trilith.model.graph import GraphInputs, Value
     from trilith.model.model import Model
 

@@ -16,7 +16,7 @@ from trilith.model.features import FidField
 from trilith.model.model import DenseShape, Layered, LayeredModel
 from trilith.model.models.attention import AttentionPooling
 from trilith.model.models.embedding import Embedding
-from trilith.model.scratch import SavedForward
+from trilith.model.models.scratch import SavedForward
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping

@@ -6,8 +6,8 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
+from trilith.base.arrays import for_kernel
 from trilith.model.kernels.embedding import gather, gather_pooled, scatter, scatter_pooled
-from trilith.ps.table.arrays import for_kernel
 
 if TYPE_CHECKING:
     from trilith.base.arrays import F32, I64

@@ -12,15 +12,15 @@ from trilith.model.graph import pairs_of
 from trilith.model.models.linear import LINEAR, linear_gradient, linear_logits, linear_shape
 from trilith.model.models.options import ModelOptions, dim_key, kind_key
 from trilith.model.models.pairs import PairEmbedding
-from trilith.model.scratch import SavedForward, Scratch
+from trilith.model.models.scratch import SavedForward, Scratch
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
     from trilith.base.arrays import F32
     from trilith.model.batch import Inputs
-    from trilith.model.candidates import Candidates
     from trilith.model.features import FeatureLayout
+    from trilith.model.features.candidates import Candidates
     from trilith.model.graph import GraphInputs, Value
     from trilith.model.model import DenseShape, Model
 

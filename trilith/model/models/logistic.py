@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING, Literal
 
 import numpy as np
 
+from trilith.base.arrays import for_kernel
 from trilith.base.jit.decorators import BRIEF
 from trilith.base.section import section
 from trilith.model.batch import Gradients
@@ -13,16 +14,15 @@ from trilith.model.kernels.candidates import add_weights, add_weights_of_few
 from trilith.model.models.embedding import Embedding
 from trilith.model.models.linear import LINEAR, linear_gradient, linear_logits, linear_shape
 from trilith.model.models.options import ModelOptions, kind_key
-from trilith.model.scratch import SavedForward
-from trilith.ps.table.arrays import for_kernel
+from trilith.model.models.scratch import SavedForward
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
     from trilith.base.arrays import F32
     from trilith.model.batch import Inputs
-    from trilith.model.candidates import Candidates
     from trilith.model.features import FeatureLayout
+    from trilith.model.features.candidates import Candidates
     from trilith.model.graph import GraphInputs, Value
     from trilith.model.model import DenseShape, Model
 

@@ -7,14 +7,14 @@ from typing import TYPE_CHECKING, Protocol
 
 import numpy as np
 
+from trilith.base.arrays import for_kernel
 from trilith.model.kernels.layers import bias_relu, relu_gradient
 from trilith.model.kernels.shares import add_shares, sum_shares
 from trilith.model.kernels.sparse_product import BLOCK, sparse_backward
 from trilith.model.kernels.tile import WIDE
 from trilith.model.model import DenseShape
 from trilith.model.models.packed_mlp import PackedMlp
-from trilith.model.scratch import aligned
-from trilith.ps.table.arrays import for_kernel
+from trilith.model.models.scratch import aligned
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
@@ -22,9 +22,9 @@ if TYPE_CHECKING:
     from trilith.base.arrays import F32
     from trilith.model.batch import Inputs
     from trilith.model.graph import Value
+    from trilith.model.models.scratch import Scratch
     from trilith.model.products import Products
-    from trilith.model.scratch import Scratch
-    from trilith.ps.dense import Parts
+    from trilith.ps.dense.spec import Parts
 
 # Skipping inactive units beats BLAS up to this share of active ones, if a batch pays for transposing the weights.
 _MOST_ACTIVE, _LEAST_EXAMPLES = 0.25, 256

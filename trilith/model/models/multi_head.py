@@ -16,7 +16,7 @@ from trilith.model.model import DenseShape
 from trilith.model.models.embedding import Embedding
 from trilith.model.models.linear import LINEAR, linear_gradient, linear_logits, linear_shape
 from trilith.model.models.mlp import Mlp
-from trilith.model.scratch import SavedForward, Scratch
+from trilith.model.models.scratch import SavedForward, Scratch
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence

@@ -9,7 +9,7 @@ import numpy as np
 
 from trilith.model.kernels.mlp import AT_ONCE, add_mlp
 from trilith.model.kernels.tile import COLUMNS, ROWS
-from trilith.model.scratch import Scratch, aligned
+from trilith.model.models.scratch import Scratch, aligned
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence

@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
+from trilith.base.arrays import for_kernel
 from trilith.base.jit.decorators import BRIEF
 from trilith.model.kernels.candidates import add_pairs, add_pairs_of_few
 from trilith.model.kernels.embedding import gather_pooled, scatter_pooled
@@ -17,13 +18,12 @@ from trilith.model.kernels.interaction import (
     scatter_pairs,
 )
 from trilith.model.models.embedding import Embedding, offsets_of
-from trilith.ps.table.arrays import for_kernel
 
 if TYPE_CHECKING:
     from trilith.base.arrays import F32, I64
     from trilith.model.batch import Inputs
-    from trilith.model.candidates import Candidates
     from trilith.model.features import FeatureLayout
+    from trilith.model.features.candidates import Candidates
 
 
 class PairEmbedding(Embedding):

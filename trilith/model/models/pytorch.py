@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any, Literal
 import numpy as np
 from xxhash import xxh3_64_intdigest
 
+from trilith.base.arrays import for_kernel
 from trilith.base.machine import available_cpus
 from trilith.base.section import key, section
 from trilith.model.batch import Gradients
@@ -18,13 +19,12 @@ from trilith.model.kernels.embedding import scatter
 from trilith.model.model import BUFFER, DenseShape
 from trilith.model.models.embedding import Embedding
 from trilith.model.models.options import ModelOptions, dim_key, kind_key
+from trilith.model.models.scratch import SavedForward, Scratch
 from trilith.model.models.torch_batch_norm import streaming_batch_norm
 from trilith.model.models.torch_checks import checked_spec
 from trilith.model.models.torch_module import ModuleSpec, import_torch, saved_buffers, seeded
 from trilith.model.models.torch_onnx import by_name, exported, runtime_of, start_runtime
-from trilith.model.scratch import SavedForward, Scratch
 from trilith.ps.optimizers import RunningMean
-from trilith.ps.table.arrays import for_kernel
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence

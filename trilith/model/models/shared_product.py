@@ -15,8 +15,8 @@ if TYPE_CHECKING:
     from trilith.base.arrays import F32, I64
     from trilith.model.batch import Inputs
     from trilith.model.features import FeatureLayout
+    from trilith.model.models.scratch import Scratch
     from trilith.model.products import Products
-    from trilith.model.scratch import Scratch
 
 # With fewer examples per row, summing precomputed rows costs as much as the full product.
 _EXAMPLES_PER_ROW = 3.5

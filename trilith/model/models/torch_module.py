@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
 
-from trilith.model.computed import imported, other_source
+from trilith.model.columns.computed import imported, other_source
 from trilith.model.errors import FeatureError, ModelOptionsError
 from trilith.model.extras import import_extra
 

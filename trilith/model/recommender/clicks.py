@@ -11,9 +11,9 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
+from trilith.model.columns.packed import packed_name
 from trilith.model.loss import LOGISTIC
 from trilith.model.model import DenseShape
-from trilith.model.packed import packed_name
 from trilith.model.recommender.candidates import ClickInput
 from trilith.model.recommender.exposure import view_weights
 from trilith.model.recommender.kernels.feed import NEXT_EVENT, POSITION, SMOOTHING, write_inputs

@@ -9,7 +9,7 @@ import numpy as np
 import pyarrow as pa
 
 from trilith.model.fids import MISSING_IDENTITY, column_fids
-from trilith.model.labels import LabelSpec
+from trilith.model.labeling.labels import LabelSpec
 from trilith.model.recommender.impressions import POSITION_COLUMN
 from trilith.model.recommender.logged import SOURCE
 

@@ -7,8 +7,8 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
+from trilith.model.columns.packed import packed_name
 from trilith.model.features.counted import read_packed
-from trilith.model.packed import packed_name
 
 if TYPE_CHECKING:
     from trilith.base.arrays import F32

@@ -6,8 +6,8 @@ from typing import TYPE_CHECKING, NamedTuple
 
 import numpy as np
 
+from trilith.model.features.lookup import LookupBuilder
 from trilith.model.fids import IDENTITY_MASK
-from trilith.model.lookup import LookupBuilder
 from trilith.model.recommender.candidates import Listed, Pool
 from trilith.model.recommender.clicks import ClickModel
 from trilith.model.recommender.exposure import OUTCOMES, VIEWS, Exposure, Outcomes, arrival_count

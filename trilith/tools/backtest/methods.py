@@ -9,10 +9,10 @@ import numpy as np
 import pyarrow as pa
 
 from trilith.ingest.arrow import arrow_array
-from trilith.model.assemble import select
-from trilith.model.lookup import LookupBuilder
+from trilith.model.assembly.assemble import select
+from trilith.model.features.lookup import LookupBuilder
 from trilith.ps.client import RoutingClient
-from trilith.ps.shard import Shard
+from trilith.ps.shard.shard import Shard
 from trilith.tools.backtest.replay import first_label
 from trilith.worker.learner_factory import LearnerFactory, WorkerSettings
 from trilith.worker.stages import Stages

@@ -11,7 +11,7 @@ from trilith.base.clock import thread_cpu_s
 from trilith.cluster.errors import RunError
 from trilith.cluster.fleet.local.run import LocalRun
 from trilith.ingest.joiner.delayed import KNOWN, column_of
-from trilith.model.assemble import concatenated
+from trilith.model.assembly.assemble import concatenated
 from trilith.model.batch import Batch, FidColumn
 
 if TYPE_CHECKING:

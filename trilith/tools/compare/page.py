@@ -8,7 +8,7 @@ import numpy as np
 
 from trilith.base import formatting
 from trilith.cluster.verdict import Verdict
-from trilith.model.event_time import OffsetClock
+from trilith.model.assembly.event_time import OffsetClock
 from trilith.tools.compare.blocks import aligned
 from trilith.tools.report import DataTable, LineChart, Page, Plot, Series, Tile
 from trilith.tools.report.charts import Level

@@ -11,7 +11,7 @@ from trilith.base.clock import thread_cpu_s
 from trilith.ingest.errors import SourceError
 from trilith.ingest.stream.events import close_stream
 from trilith.job.opening.stream import open_stream
-from trilith.model.lookup import LookupBuilder
+from trilith.model.features.lookup import LookupBuilder
 from trilith.worker.stream.batching import batches_at_once
 from trilith.worker.stream.shared_stream import SharedStream
 

@@ -18,9 +18,9 @@ from trilith.ingest.sources.files import find_files
 from trilith.ingest.stream.events import ACTED, COUNTER, SHOWN
 from trilith.job.opening.file import all_columns_reader
 from trilith.job.schema.problems import did_you_mean
-from trilith.model.labels import USUAL_ENCODING, binary_labels
-from trilith.model.numbers import numbers_of
-from trilith.model.values import texts
+from trilith.model.columns.numbers import numbers_of
+from trilith.model.columns.values import texts
+from trilith.model.labeling.labels import USUAL_ENCODING, binary_labels
 from trilith.tools.evaluation.estimates import LoggedChoices
 
 if TYPE_CHECKING:

@@ -12,18 +12,18 @@ import pyarrow as pa
 import pyarrow.types as pt
 
 from trilith.job.schema.problems import did_you_mean
-from trilith.model.arrow import is_list, lists_of, plain
-from trilith.model.list_parsing import parts_of
-from trilith.model.missing import USUAL
-from trilith.model.numbers import numbers_of
-from trilith.model.values import texts
+from trilith.model.columns.arrow import is_list, lists_of, plain
+from trilith.model.columns.list_parsing import parts_of
+from trilith.model.columns.missing import USUAL
+from trilith.model.columns.numbers import numbers_of
+from trilith.model.columns.values import texts
 from trilith.tools.init.errors import InitError
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
     from trilith.base.arrays import F64, I64, Bool
-    from trilith.model.arrow import Column
+    from trilith.model.columns.arrow import Column
 
 _WORD = re.compile(r"[A-Z]+(?![a-z])|[A-Z]?[a-z]+|\d+|[^\W\d_]+")
 _LISTS_SAMPLED = 3_000

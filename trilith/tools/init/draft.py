@@ -9,8 +9,8 @@ import numpy as np
 import pyarrow.types as pt
 
 from trilith.job.recipe.intercept import intercept_for
+from trilith.model.columns.missing import USUAL
 from trilith.model.loss import LOSSES
-from trilith.model.missing import USUAL
 from trilith.tools.init.columns import ITEM_WORDS, USER_WORDS, Profile, vocabulary
 from trilith.tools.init.drafter import Draft, Drafter, LeftOut, Options
 from trilith.tools.init.errors import InitError, NoIdsError, NoLabelError

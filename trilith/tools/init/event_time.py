@@ -11,7 +11,7 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.types as pt
 
-from trilith.model.event_time import EventTimeSpec
+from trilith.model.assembly.event_time import EventTimeSpec
 from trilith.model.features.rows import InputRows
 from trilith.tools.init.columns import vocabulary
 from trilith.tools.init.errors import InitError
@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from trilith.base.arrays import I64
-    from trilith.model.arrow import Column
+    from trilith.model.columns.arrow import Column
     from trilith.tools.init.columns import Profile
 
 HOUR_US = 3_600_000_000

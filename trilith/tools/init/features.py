@@ -9,8 +9,8 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 import pyarrow.types as pt
 
-from trilith.model.arrow import is_list, lists_of, plain
-from trilith.model.numbers import numbers_of
+from trilith.model.columns.arrow import is_list, lists_of, plain
+from trilith.model.columns.numbers import numbers_of
 from trilith.tools.init.columns import ITEM_WORDS, USER_WORDS, effect, ranks, vocabulary
 from trilith.tools.init.event_time import DAY_US, HOUR_US
 

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from trilith.model.labels import binary_labels
+from trilith.model.labeling.labels import binary_labels
 from trilith.tools.init.columns import find_column, vocabulary
 from trilith.tools.init.errors import InitError, NoLabelError
 

@@ -14,10 +14,10 @@ import numpy as np
 import pyarrow.types as pt
 
 from trilith.job.recipe.intercept import INTERCEPT
-from trilith.model.arrow import plain
+from trilith.model.columns.arrow import plain
+from trilith.model.columns.numbers import numbers_of
 from trilith.model.features.numeric import LARGEST_INPUT
 from trilith.model.features.pair_counts import MOST_PAIRS
-from trilith.model.numbers import numbers_of
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 import pyarrow as pa
 
-from trilith.model.missing import USUAL
+from trilith.model.columns.missing import USUAL
 from trilith.tools.init.columns import (
     ID_WORDS,
     ITEM_WORDS,

@@ -19,8 +19,8 @@ from trilith.ingest.sources.click_logs import CRITEO_COLUMNS
 from trilith.ingest.sources.content import BrokenStreamError, TextContent
 from trilith.ingest.sources.localized_numbers import NumberNormalizer, NumberSeparators
 from trilith.ingest.stream.events import EventChunk
-from trilith.model.missing import USUAL
-from trilith.model.numbers import numbers_of
+from trilith.model.columns.missing import USUAL
+from trilith.model.columns.numbers import numbers_of
 from trilith.ps.stream import Span
 from trilith.tools.init.columns import ID_WORDS, ITEM_WORDS
 from trilith.tools.init.errors import InitError
@@ -29,7 +29,7 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from trilith.ingest.sources.files import DataFile
-    from trilith.model.arrow import Column
+    from trilith.model.columns.arrow import Column
 
 # In order of preference. Hive writes \x01.
 _DELIMITERS = ("\t", "::", ";", ",", "|", "\x01")

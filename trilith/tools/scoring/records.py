@@ -7,13 +7,13 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from trilith.model.arrow import nulls
-from trilith.model.assemble import select
+from trilith.model.assembly.assemble import select
+from trilith.model.assembly.event_time import EventTimeSpec
+from trilith.model.assembly.explode import LABEL
 from trilith.model.batch import Batch
-from trilith.model.event_time import EventTimeSpec
-from trilith.model.explode import LABEL
+from trilith.model.columns.arrow import nulls
 from trilith.model.features.rows import InputRows
-from trilith.model.slates import run_bounds
+from trilith.model.features.slates import run_bounds
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -22,8 +22,8 @@ if TYPE_CHECKING:
 
     from trilith.base.arrays import I64, U64
     from trilith.ingest.stream.events import EventChunk
-    from trilith.model.assemble import ExampleSpec
-    from trilith.model.explode import ExplodeSpec
+    from trilith.model.assembly.assemble import ExampleSpec
+    from trilith.model.assembly.explode import ExplodeSpec
 
 # A date in too large a unit, such as a spreadsheet's day number, falls in 1970. So do streams that count from 0.
 _YEAR_1971_US, _YEAR_1990_US = 31_536_000_000_000, 631_152_000_000_000

@@ -15,8 +15,8 @@ import pyarrow as pa
 from trilith.cluster.errors import RunError
 from trilith.ingest.arrow import arrow_array, concatenated, encoded
 from trilith.ingest.stream.events import DEFAULT_CHUNK_ROWS, EventChunk
-from trilith.model.arrow import plain
-from trilith.model.slates import run_bounds
+from trilith.model.columns.arrow import plain
+from trilith.model.features.slates import run_bounds
 from trilith.ps.stream import Span
 
 if TYPE_CHECKING:

@@ -13,8 +13,8 @@ import pyarrow as pa
 
 from trilith.ingest.arrow import arrow_array
 from trilith.ingest.stream.events import DEFAULT_CHUNK_ROWS
-from trilith.model.canonical import text_of
-from trilith.model.values import python_value
+from trilith.model.columns.canonical import text_of
+from trilith.model.columns.values import python_value
 from trilith.tools.scoring.regrouping import Spill, whole_slates
 
 if TYPE_CHECKING:

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any, Protocol
 import numpy as np
 
 from trilith.cluster.errors import RunError
-from trilith.model.values import python_value
+from trilith.model.columns.values import python_value
 from trilith.serving.errors import TooLargeError, WrongModelError
 from trilith.serving.predict.inputs import input_fields
 

@@ -30,7 +30,6 @@ from tests.e2e.test_recipe import SLATES, fitted, job_in, recipe_in, reported, s
 from tests.e2e.tiers import WEEKLY, learn_base, write_weekly
 from tests.more import more
 from tests.ray_cluster import NUM_CPUS
-from trilith.base import PACKAGE_ROOT
 from trilith.base.clock import SystemClock
 from trilith.base.errors import ShardUnavailableError, UnknownTableError
 from trilith.cli.app import app
@@ -70,9 +69,6 @@ pytestmark = pytest.mark.system
 REPOSITORY = Path(__file__).resolve().parents[4]
 # One process learns by example where it can; on a cluster steps are of batches.
 IN_BATCHES = {"batch_size": 256, "grain": "batch"}
-PACKAGES = [
-    path.name for path in PACKAGE_ROOT.iterdir() if path.is_symlink() and path.name != "proto"
-]
 TIMEOUT_S = 90.0
 
 

@@ -14,7 +14,7 @@ from trilith.base.clock import SystemClock
 from trilith.cluster.fleet.ray.launch import running
 from trilith.cluster.fleet.ray.shipping import JobText
 from trilith.job.opening.runtime import ProcessCounts
-from trilith.ps import dense_slices
+from trilith.ps.dense import slices as dense_slices
 from trilith.ps.store.resume import ResumeSpec
 from trilith.serving.client import PredictClient
 

@@ -17,8 +17,8 @@ from trilith.ingest.sources.stored_columns import locate, project
 from trilith.ingest.sources.tables.columns import MappedTable
 from trilith.ingest.sources.tables.row_values import row_hashes
 from trilith.ingest.stream.events import DEFAULT_CHUNK_ROWS, close_stream
+from trilith.model.columns.numbers import numbers_of
 from trilith.model.features.rows import InputRows
-from trilith.model.numbers import numbers_of
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from trilith.ingest.sources.tables.columns import Opener
     from trilith.ingest.sources.tables.lake_table import LakeTable, TableFile
     from trilith.ingest.stream.events import EventChunk
-    from trilith.model.event_time import EventTimeSpec
+    from trilith.model.assembly.event_time import EventTimeSpec
 
 # Marks the rows to skip. No table has a column of this name.
 _SKIPPED = "\0skipped"

@@ -31,7 +31,7 @@ if TYPE_CHECKING:
     from trilith.ingest.sources.tables.lake_table import LakeTable, TableFile
     from trilith.ingest.sources.tables.rewrites import Mask
     from trilith.ingest.stream.events import EventChunk
-    from trilith.model.event_time import EventTimeSpec
+    from trilith.model.assembly.event_time import EventTimeSpec
 
 # A partition with this suffix skips the rows of its file up to an event time, in microseconds.
 _AFTER = re.compile(r"~after-([0-9]+)$")

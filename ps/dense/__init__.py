@@ -1,0 +1,11 @@
+"""Dense variables, such as the weights of layers.
+
+Interface: `spec.DenseSpec`, `store.DenseStore` and `slices`.
+"""
+
+from typing import TYPE_CHECKING
+
+from trilith._moved import forward
+
+if not TYPE_CHECKING:
+    __getattr__ = forward(__name__, "trilith.ps.dense.store")

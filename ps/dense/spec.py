@@ -1,0 +1,65 @@
+"""The specification of a dense variable."""
+
+from __future__ import annotations
+
+import math
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING
+
+from trilith.base.errors import SpecError
+from trilith.ps.dense.slices import slice_of
+from trilith.ps.optimizers.initializers import Initializer
+
+if TYPE_CHECKING:
+    from trilith.base.arrays import F32
+    from trilith.ps.dense.slices import Slice
+    from trilith.ps.optimizers import Optimizer
+
+
+# The named parts of one axis of a dense variable, in order, with their sizes. A part is named after its
+# feature. If a layer reads a value derived from the feature, the kind of value and a tab come first.
+Parts = tuple[tuple[str, int], ...]
+
+
+@dataclass(frozen=True, slots=True)
+class DenseSpec:
+    """The shape, optimizer and initialization of a dense variable.
+
+    init_scale: Initial weights are uniform in (-init_scale, init_scale), or zeros if None. They depend only
+        on the seed, the variable's name and the element's index.
+    parts: The named segments of each axis, or None for an axis without any. () means no axis has segments.
+    initial: Explicit initial weights, float32[shape]. A row-wise optimizer treats the variable as one row.
+    held: The slice on this shard, or None for all. The other fields always describe the whole variable.
+    """
+
+    name: str
+    shape: tuple[int, ...]
+    optimizer: Optimizer
+    init_scale: float | None = None
+    parts: tuple[Parts | None, ...] = ()
+    initial: F32 | None = field(default=None, compare=False, repr=False)
+    held: Slice | None = None
+
+    def __post_init__(self) -> None:
+        if not self.name:
+            raise SpecError("a dense variable has an empty name; give it a name")
+        if slice_of(self.name) is not None:
+            raise SpecError(
+                f"the name of dense variable {self.name!r} has the format reserved for slices; rename it"
+            )
+        if any(extent < 1 for extent in self.shape):
+            raise SpecError(
+                f"dense variable {self.name!r} has shape {self.shape}; every dimension must be at least 1"
+            )
+        if self.init_scale is not None:
+            Initializer("uniform", self.init_scale)
+
+    @property
+    def size(self) -> int:
+        """The number of elements in the variable, which is 1 for a scalar."""
+        return math.prod(self.shape)
+
+    @property
+    def key(self) -> str:
+        """The name under which the shard holds the variable or its slice."""
+        return self.name if self.held is None else self.held.key

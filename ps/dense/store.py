@@ -1,0 +1,262 @@
+"""Dense variables and their optimizer state, updated by the same kernels as embedding rows."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import TYPE_CHECKING
+
+import numpy as np
+import xxhash
+
+from trilith.base.arrays import for_kernel
+from trilith.base.errors import ShapeError, SpecError
+from trilith.ps.block.block import DenseDelta, check_indexes
+from trilith.ps.dense.spec import DenseSpec
+from trilith.ps.gradients import check_push
+from trilith.ps.kernels.dense import apply_variable, init_variable
+from trilith.ps.messages import WITH_STATE
+from trilith.ps.optimizers import RunningMean, SampleMerger
+from trilith.ps.optimizers.initial_state import initial_state
+from trilith.ps.optimizers.initializers import Initializer
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Mapping
+
+    from trilith.base.arrays import F32
+    from trilith.ps.messages import Origin
+
+
+@dataclass(slots=True)
+class _OpenStep:
+    """A dense variable's latest optimizer step, to which the gradients of concurrent pushes can be added.
+
+    `version` is the shard's push count before the step, and `before` the weights and optimizer state at that
+    time. `total` is the weighted sum of the step's gradients.
+    """
+
+    version: int
+    before: F32
+    total: F32
+    weight: float
+
+
+class _Variable:
+    """A variable's weights, followed by its optimizer state, in one flat array."""
+
+    __slots__ = ("example_hyper", "hyper", "moved", "sealed", "spec", "step", "words")
+
+    def __init__(self, spec: DenseSpec, seed: int) -> None:
+        self.spec = spec
+        self.hyper = spec.optimizer.hyper()
+        self.example_hyper = spec.optimizer.per_example().hyper()
+        self.words: F32 = np.zeros(
+            spec.size + spec.optimizer.state_width(spec.size), dtype=np.float32
+        )
+        self.step: _OpenStep | None = None
+        # The first block must give readers the initial value of every variable.
+        self.moved = True
+        # The optimizer state that every reader has, if the next block may omit its unchanged elements.
+        self.sealed: F32 | None = None
+        initializer = (
+            Initializer() if spec.init_scale is None else Initializer("uniform", spec.init_scale)
+        )
+        init_variable(
+            np.int64(initializer.code),
+            np.int64(spec.optimizer.kind),
+            self.words,
+            np.int64(spec.size),
+            self.hyper,
+            np.float32(initializer.scale),
+            np.uint64(seed & (2**64 - 1)),
+            np.uint64(xxhash.xxh3_64_intdigest(spec.name.encode())),
+        )
+        if spec.initial is not None:
+            weights = spec.initial.reshape(1, -1)
+            self.words[:] = np.append(weights, initial_state(spec.optimizer, weights))
+
+    @property
+    def weights(self) -> F32:
+        return self.words[: self.spec.size].reshape(self.spec.shape)
+
+    @property
+    def state(self) -> F32:
+        return self.words[self.spec.size :]
+
+    def joined(self, grad: F32, origin: Origin, version: int) -> F32:
+        """Return a worker's gradient, averaged with gradients that others computed concurrently (ADR 0070).
+
+        If the worker read its weights before the latest optimizer step, that step is undone first.
+        """
+        step, weighted = self.step, grad * np.float32(origin.weight)
+        if step is None or origin.versions[0] > step.version:
+            self.step = _OpenStep(version, self.words.copy(), weighted, origin.weight)
+            return weighted
+        self.words[:] = step.before
+        step.total += weighted
+        step.weight += origin.weight
+        mean: F32 = step.total / np.float32(max(step.weight, 1.0))
+        return mean
+
+    def delta(self) -> DenseDelta:
+        return DenseDelta(weights=self.weights.copy(), state=self.state.copy())
+
+    def seal(self) -> DenseDelta:
+        """Return the variable's value. Of a state that buffers samples, return only the changes if they are few."""
+        delta, before = self.delta(), self.sealed
+        self.moved = False
+        if isinstance(self.spec.optimizer, SampleMerger):
+            self.sealed = delta.state
+        if before is None:
+            return delta
+        changed = np.flatnonzero(delta.state.view(np.uint32) != before.view(np.uint32))
+        if 2 * changed.size >= before.size:
+            return delta
+        return DenseDelta(delta.weights, delta.state[changed], changed.astype(np.uint32))
+
+
+def _new_variable(spec: DenseSpec, seed: int) -> _Variable:
+    """Initialize a dense variable, or only this shard's slice if the variable is split across shards."""
+    whole = _Variable(spec, seed)
+    if spec.held is None:
+        return whole
+    begun = spec.held.cut(DenseDelta(whole.weights, whole.state))
+    part = _Variable(DenseSpec(spec.name, begun.weights.shape, spec.optimizer), seed)
+    np.concatenate([begun.weights, begun.state], out=part.words)
+    return part
+
+
+class DenseStore:
+    """The dense variables of one shard. The store owns the arrays and returns copies."""
+
+    def __init__(self, specs: Iterable[DenseSpec], seed: int) -> None:
+        self._variables: dict[str, _Variable] = {}
+        for spec in specs:
+            if spec.key in self._variables:
+                raise SpecError(f"two dense variables are named {spec.name!r}; rename one")
+            self._variables[spec.key] = _new_variable(spec, seed)
+
+    def include(self, other: DenseStore) -> None:
+        """Share the variables of another shard, so that training this store changes them."""
+        self._variables |= other._variables
+
+    @property
+    def specs(self) -> tuple[DenseSpec, ...]:
+        """The variables' specs, in the order given."""
+        return tuple(variable.spec for variable in self._variables.values())
+
+    def __contains__(self, name: str) -> bool:
+        return name in self._variables
+
+    def values(self, names: Iterable[str] | None = None) -> dict[str, F32]:
+        """Return a copy of the weights of the named variables, by default all."""
+        wanted = self._variables if names is None else names
+        return {name: self._known(name).weights.copy() for name in wanted}
+
+    def words(self, name: str) -> F32:
+        """Return a view of a variable's weights and optimizer state."""
+        return self._known(name).words
+
+    def check(self, grads: Mapping[str, F32]) -> None:
+        """Validate gradients before any of them is applied.
+
+        Raises ShapeError for an unknown variable, shape or dtype, and NonFiniteGradientError for bad values.
+        """
+        for name, grad in grads.items():
+            variable = self._known(name.removesuffix(WITH_STATE))
+            spec = variable.spec
+            shape = spec.shape if name in self else (2, variable.words.size)
+            if name in self and isinstance(spec.optimizer, SampleMerger):
+                spec.optimizer.check(name, shape, grad)
+            elif grad.shape != shape or grad.dtype != np.float32:
+                raise ShapeError(
+                    f"gradient of dense variable {name!r} is {grad.dtype}{list(grad.shape)}, "
+                    f"expected float32{list(shape)}"
+                )
+        check_push({}, grads)
+
+    def apply(
+        self, grads: Mapping[str, F32], origin: Origin | None = None, version: int = 0
+    ) -> None:
+        """Update variables with gradients that have passed check().
+
+        `origin` identifies the weights that stale gradients were computed at. `version` counts pushes so far.
+        """
+        for name, grad in grads.items():
+            if name.endswith(WITH_STATE):
+                _, words, _ = self.lend(name.removesuffix(WITH_STATE))
+                words[:] = grad[0] + grad[1] * words
+                continue
+            variable = self._variables[name]
+            spec = variable.spec
+            variable.moved = True
+            given = for_kernel(np.asarray(grad))
+            if isinstance(spec.optimizer, SampleMerger):
+                spec.optimizer.merge(variable.weights, variable.state, given)
+                continue
+            flat = given.reshape(-1)
+            if origin is None or isinstance(spec.optimizer, RunningMean):
+                variable.step = None
+            else:
+                flat = variable.joined(flat, origin, version)
+            apply_variable(spec.optimizer.kind, variable.words, spec.size, flat, variable.hyper)
+
+    def lend(self, name: str) -> tuple[DenseSpec, F32, F32]:
+        """Return a variable's spec, storage and hyperparameters, so that a kernel can update it per example.
+
+        The storage holds the float32 weights, then the optimizer state. The variable is marked as changed.
+        """
+        variable = self._known(name)
+        variable.moved, variable.step = True, None
+        return variable.spec, variable.words, variable.example_hyper
+
+    def seal(self) -> dict[str, DenseDelta]:
+        """Return copies of the variables that changed since the previous call, and reset change tracking."""
+        return {name: v.seal() for name, v in self._variables.items() if v.moved}
+
+    def mark_all(self) -> None:
+        """Mark every variable as changed."""
+        for variable in self._variables.values():
+            variable.moved, variable.sealed = True, None
+
+    def export(self) -> dict[str, DenseDelta]:
+        """Return copies of all variables and their optimizer state, without resetting change tracking."""
+        for variable in self._variables.values():
+            if variable.moved:
+                # The reader of this copy is between two versions, so their difference does not update it.
+                variable.sealed = None
+        return {name: variable.delta() for name, variable in self._variables.items()}
+
+    def restore(self, deltas: Mapping[str, DenseDelta]) -> None:
+        """Overwrite variables and their optimizer state, without marking them as changed.
+
+        Raises ShapeError, before writing anything, if a variable is unknown or has another shape or
+        optimizer.
+        """
+        self.check_restore(deltas)
+        for name, delta in deltas.items():
+            variable = self._variables[name]
+            variable.words[: variable.spec.size] = delta.weights.reshape(-1)
+            variable.state[slice(None) if delta.indexes is None else delta.indexes] = delta.state
+            variable.moved, variable.step, variable.sealed = False, None, None
+
+    def check_restore(self, deltas: Mapping[str, DenseDelta]) -> None:
+        """Raise ShapeError if restore() cannot load these variables."""
+        for name, delta in deltas.items():
+            variable = self._known(name)
+            check_indexes(name, delta, variable.state.size)
+            state = delta.state if delta.indexes is None else variable.state
+            found = (delta.weights.shape, state.shape)
+            expected = (variable.spec.shape, variable.state.shape)
+            if found != expected:
+                raise ShapeError(
+                    f"cannot restore dense variable {name!r}: it has weights {list(found[0])} and state "
+                    f"{list(found[1])}, expected {list(expected[0])} and {list(expected[1])}; was its "
+                    "shape or optimizer changed?"
+                )
+
+    def _known(self, name: str) -> _Variable:
+        if name not in self._variables:
+            raise ShapeError(
+                f"unknown dense variable {name!r}; this shard has {', '.join(self._variables) or 'none'}"
+            )
+        return self._variables[name]

@@ -1,0 +1,46 @@
+"""Delay compensation, which corrects embedding gradients that were computed from stale weights (ADR 0070).
+
+Other workers may update a row between a pull and the push of its gradient g. To second order, the gradient is
+now g + H (w_now - w_pulled), and g g^T estimates the Hessian H (Zheng et al. 2017, arXiv 1609.08326). The
+result is a multiple of g, so a push needs only one more float per row: the dot product of g and the pulled
+row.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+import numpy as np
+
+from trilith.base.arrays import for_kernel
+from trilith.ps.messages import RowGradients
+from trilith.ps.state.kernels.delay import compensate, project
+
+if TYPE_CHECKING:
+    from trilith.base.arrays import F32
+
+
+def projections(grads: F32, rows: F32) -> F32:
+    """Return the dot product of each gradient and its row: float32[n] from two float32[n, width]."""
+    found, flat = np.empty(len(grads), np.float32), for_kernel(rows).reshape(grads.size)
+    project(for_kernel(grads).ravel(), flat, grads.shape[1], found)
+    return found
+
+
+def compensated(gradients: RowGradients, rows: F32, fields: int) -> RowGradients:
+    """Correct stale gradients for the change in their embeddings since the worker read them.
+
+    rows: The current embeddings, which this function overwrites. Call Table.check() on the gradients first.
+    fields: The number of embeddings per example. All are assumed to have shifted the logit equally.
+    """
+    if (pulled := gradients.projections) is None:
+        return gradients
+    grads, counts, flat = for_kernel(gradients.grads), for_kernel(gradients.counts), rows.ravel()
+    compensate(grads.ravel(), flat, rows.shape[1], counts, for_kernel(pulled), fields)
+    return RowGradients(gradients.fids, flat.reshape(grads.shape), counts)
+
+
+def warm_up_compensation() -> None:
+    """Compile or load the kernels."""
+    rows, counts = np.ones((1, 1), np.float32), np.ones(1, np.uint32)
+    compensate(rows[0], rows[0], 1, counts, projections(rows, rows), 1)

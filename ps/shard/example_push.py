@@ -1,0 +1,195 @@
+"""Train one table and its dense variables on the shard, one example at a time.
+
+All input is validated before any state changes.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any, Protocol
+
+from trilith.base.errors import ShapeError, SpecError
+from trilith.ps.gradients import check_gradient
+from trilith.ps.kernels.losses import WEIGHTED_LOGISTIC
+from trilith.ps.optimizers import GAINS, Kalman
+from trilith.ps.table.checks import check_examples
+from trilith.ps.table.examples import NO_KALMAN_STATE, KalmanState
+from trilith.ps.table.stepper import ExampleStepper
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Mapping, Sequence
+
+    from trilith.base.arrays import F32
+    from trilith.ps.dense.store import DenseStore
+    from trilith.ps.messages import ExamplePush, RowGradients
+    from trilith.ps.shard.progress import Progress
+    from trilith.ps.stream import Span
+    from trilith.ps.table import Table, TableSpec
+    from trilith.ps.table.budget import MemoryBudget
+    from trilith.ps.table.examples import Lent
+
+# The rows to scan for expiry for each single example.
+_SCANNED_ROWS = 64
+
+
+class TrainedRows(Protocol):
+    """The rows that examples train: a Table, a working copy, or a table of several local shards."""
+
+    spec: TableSpec
+
+    def learn_examples(
+        self, examples: ExamplePush, variable: Lent, beside: KalmanState, *, now_s: int, salt: int
+    ) -> F32: ...
+
+    def update(self, gradients: RowGradients, *, now_s: int) -> None: ...
+
+
+@dataclass(frozen=True, slots=True)
+class OutputStages:
+    """An ExamplePush's `observed` that uses only these variables of the store, so it need not block other pushes."""
+
+    observed: Callable[..., Mapping[str, F32]]
+    variables: Sequence[str]
+
+    def __call__(self, *arguments: Any, **named: Any) -> Mapping[str, F32]:
+        return self.observed(*arguments, **named)
+
+
+def check_optimizer(table: Table, examples: ExamplePush) -> None:
+    """Raise SpecError if the table's optimizer cannot train on these examples one at a time."""
+    spec = table.spec
+    if isinstance(spec.optimizer, Kalman):
+        return
+    if examples.loss >= WEIGHTED_LOGISTIC:
+        raise SpecError(
+            f"table {examples.table!r} uses the optimizer {spec.optimizer.name}, but per-example "
+            "training on numeric labels needs kalman"
+        )
+    if spec.width != 1 or spec.initializer.kind != "zeros":
+        raise SpecError(
+            f"table {examples.table!r} has {spec.width} weights per row and the initializer "
+            f"{spec.initializer.kind}; per-example training needs one zero-initialized weight, or the "
+            "optimizer kalman"
+        )
+    if examples.vectors is not None:
+        raise SpecError(
+            f"table {examples.table!r} uses the optimizer {spec.optimizer.name}, but per-example "
+            "training combined with other layers needs kalman"
+        )
+
+
+def learn_checked(
+    table: TrainedRows,
+    dense: DenseStore,
+    examples: ExamplePush,
+    *,
+    now_s: int,
+    salt: int,
+    version: int,
+) -> F32:
+    """Train on the examples, and return the probabilities predicted before each update, float32[n].
+
+    Call check_optimizer() and Table.check_room() first. See DenseStore.apply for `version`. Raises ShapeError
+    or NonFiniteGradientError before any state changes.
+    """
+    check_examples(table.spec, examples)
+    vectors = None if examples.vectors is None else examples.vectors.grads
+    for name, given in (
+        ("dense inputs", examples.inputs),
+        ("labels", examples.labels),
+        ("values", examples.values),
+        ("importance", examples.importance),
+        ("logits", examples.logits),
+        (f"table {examples.table!r}", vectors),
+    ):
+        if given is not None:
+            check_gradient(name, given)
+    dense.check(examples.statistics)
+    variable = dense.lend(examples.dense)
+    if examples.inputs.shape != (examples.labels.size, variable[0].size - 1):
+        raise ShapeError(
+            f"the dense inputs have shape {list(examples.inputs.shape)}, but dense variable "
+            f"{examples.dense!r} expects {examples.labels.size} x {variable[0].size - 1}"
+        )
+    filtered = isinstance(table.spec.optimizer, Kalman)
+    beside = _beside(dense, examples) if filtered else NO_KALMAN_STATE
+    probabilities = table.learn_examples(examples, variable, beside, now_s=now_s, salt=salt)
+    if examples.vectors is not None:
+        table.update(examples.vectors, now_s=now_s)
+    dense.apply(examples.statistics, examples.origin, version)
+    if examples.observed is not None:
+        dense.apply(examples.observed(probabilities, dense))
+    return probabilities
+
+
+class ShardSteps:
+    """A run of single examples on a shard, which records their stream offsets only at the end.
+
+    Each step changes the shard exactly as a push of that one example would. See ExampleStepper for `example`.
+    """
+
+    def __init__(
+        self,
+        table: Table,
+        dense: DenseStore,
+        progress: Progress,
+        budget: MemoryBudget,
+        example: ExamplePush,
+    ) -> None:
+        self._table, self._dense, self._progress, self._budget = table, dense, progress, budget
+        self._stepper = ExampleStepper(
+            table, example, dense.lend(example.dense), _beside(dense, example)
+        )
+        self.predict, self.apply = self._stepper.predict, dense.apply
+
+    @property
+    def now_s(self) -> int:
+        """The shard's event time."""
+        return self._table.clock_s
+
+    def dense_state(self, name: str) -> F32:
+        """Return a view of a dense variable's optimizer state."""
+        spec, words, _ = self._dense.lend(name)
+        return words[spec.size :]
+
+    def dense_weights(self, name: str) -> F32:
+        """Return a view of a dense variable's weights."""
+        spec, words, _ = self._dense.lend(name)
+        return words[: spec.size].reshape(spec.shape)
+
+    def learn(self, event_ts_us: int, statistics: Mapping[str, F32] | None = None) -> float:
+        """Train on the example, and return its prediction before that. Raises TableFullError."""
+        progress = self._progress
+        self._budget.before_push()
+        prediction = self._stepper.learn(progress.now_s(event_ts_us), progress.salt())
+        self._budget.after_push()
+        if statistics:
+            self._dense.apply(statistics)
+        progress.records += 1
+        progress.event_ts_us = max(progress.event_ts_us, event_ts_us)
+        return prediction
+
+    def finish(self, span: Span) -> None:
+        """Record the offsets of the examples, and free expired rows."""
+        count = span.end - span.begin
+        self._progress.records -= count
+        self._progress.advance((span,), 0, 0, None)
+        self._table.expire(now_s=self._progress.now_s(0), budget_rows=_SCANNED_ROWS * count)
+
+
+def _beside(dense: DenseStore, examples: ExamplePush) -> KalmanState:
+    """Return the Kalman filter state that is kept in dense variables. Raises ShapeError if it is incomplete."""
+    fields = examples.fields
+    gains = dense.lend(GAINS)[1][2:]  # the first gain belongs to no field
+    if gains.size != 2 * fields:
+        raise ShapeError(
+            f"the examples have {fields} fields, but dense variable {GAINS!r} has {gains.size // 2}"
+        )
+    if examples.known not in dense:
+        if examples.loss >= WEIGHTED_LOGISTIC:
+            raise ShapeError(
+                f"training on numeric labels needs the dense variable {examples.known!r}"
+            )
+        return NO_KALMAN_STATE._replace(gains=gains)
+    _, words, hyper = dense.lend(examples.known)
+    return KalmanState(words, gains, float(hyper[1]))

@@ -1,0 +1,202 @@
+"""Inspect the tables, slots and feature IDs that shards hold, for admin commands."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+import numpy as np
+
+from trilith.base.errors import SpecError, UnknownTableError
+from trilith.base.units import format_duration
+from trilith.ps.admission import AdmitAfter, AdmitWithProbability
+from trilith.ps.block.row_order import first_rows, order_key
+from trilith.ps.features import named_settings
+from trilith.ps.kernels.layout import row_layout
+from trilith.ps.shard.buckets import bucket_of, even_shard_map
+from trilith.ps.state.counters import WindowedCounters, decode_counters
+from trilith.ps.state.names import decoded_names, name_tables_in
+from trilith.ps.status import InspectedRow, InspectedSlot, TableStatus
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from trilith.ps.block.row_order import RowOrder
+    from trilith.ps.merge_rules import MergeRule
+    from trilith.ps.optimizers import Optimizer
+    from trilith.ps.shard.shard import Shard
+    from trilith.ps.table import SlotPolicy, TableSpec
+
+
+_WORD_BYTES = 4
+_SLOT_BITS = 48
+
+
+def table_statuses(shards: Sequence[Shard]) -> list[TableStatus]:
+    """Return the status of every table, summed over all shards."""
+    return [_table_status(spec, shards) for spec in shards[0].spec.tables]
+
+
+def inspect_fid(shards: Sequence[Shard], fid: int, table: str | None) -> list[InspectedRow]:
+    """Look up a feature ID in the named table, or else in every table that has the ID's slot.
+
+    Raises UnknownTableError, or SpecError if no table has the slot.
+    """
+    specs = _tables_of(shards, fid >> _SLOT_BITS, table)
+    return [_inspected_row(shards, spec, fid) for spec in specs]
+
+
+def inspect_slot(
+    shards: Sequence[Shard], slot: int, table: str | None, rows: int, order: RowOrder = "seen"
+) -> list[InspectedSlot]:
+    """Summarize a slot and list its first rows, in the named table or else in every table that has it.
+
+    This scans the whole table. Raises UnknownTableError, or SpecError if no table has the slot.
+    """
+    return [
+        _inspected_slot(shards, spec, slot, rows, order) for spec in _tables_of(shards, slot, table)
+    ]
+
+
+def slot_settings(policy: SlotPolicy) -> str:
+    """Describe a slot's TTL, admission policy and learning rate."""
+    parts = ["never expires" if policy.ttl_s is None else f"ttl {format_duration(policy.ttl_s)}"]
+    match policy.admission:
+        case AdmitAfter(occurrences=n):
+            parts.append(f"admitted after {n} occurrences")
+        case AdmitWithProbability(probability=p):
+            parts.append(f"admitted with p = {p:g}")
+        case _:
+            parts.append("admitted immediately")
+    if policy.learning_rate is not None:
+        parts.append(f"learning rate {policy.learning_rate:g}")
+    return ", ".join(parts)
+
+
+def _tables_of(shards: Sequence[Shard], slot: int, table: str | None) -> list[TableSpec]:
+    specs = shards[0].spec.tables
+    if table is not None:
+        found = [spec for spec in specs if spec.name == table]
+        if not found:
+            raise UnknownTableError(table, sorted(spec.name for spec in specs))
+        return found
+    specs = tuple(spec for spec in specs if not spec.is_state)
+    found = [spec for spec in specs if any(policy.slot == slot for policy in spec.slots)]
+    if not found:
+        known = sorted({policy.slot for spec in specs for policy in spec.slots})
+        raise SpecError(
+            f"no table has slot {slot}; known slots: {', '.join(map(str, known)) or 'none'}"
+        )
+    return found
+
+
+def _table_status(spec: TableSpec, shards: Sequence[Shard]) -> TableStatus:
+    stats = [shard.table(spec.name).stats() for shard in shards]
+    features = shards[0].spec.features
+    initializer = spec.initializer
+    return TableStatus(
+        name=spec.name,
+        width=spec.width,
+        state_width=spec.state_width,
+        optimizer=describe_optimizer(spec.rule),
+        initializer=initializer.kind
+        if initializer.kind == "zeros"
+        else f"{initializer.kind} {initializer.scale:g}",
+        row_bytes=row_layout(spec.width, spec.state_width).stride * _WORD_BYTES,
+        rows=sum(one.rows for one in stats),
+        rows_by_shard=[one.rows for one in stats],
+        capacity_rows=None if spec.capacity_rows is None else spec.capacity_rows * len(shards),
+        rows_admitted=sum(one.rows_admitted for one in stats),
+        rows_expired=sum(one.rows_expired for one in stats),
+        rows_evicted=sum(one.rows_evicted for one in stats),
+        occurrences_refused=sum(one.occurrences_refused for one in stats),
+        allocated_bytes=sum(one.allocated_bytes for one in stats),
+        slots={
+            policy.slot: named_settings(features, spec.name, policy.slot, slot_settings(policy))
+            for policy in spec.slots
+        },
+    )
+
+
+def _policy(spec: TableSpec, slot: int) -> SlotPolicy | None:
+    return next((policy for policy in spec.slots if policy.slot == slot), None)
+
+
+def _inspected_row(shards: Sequence[Shard], spec: TableSpec, fid: int) -> InspectedRow:
+    fids = np.array([fid], dtype=np.uint64)
+    bucket = int(bucket_of(fids)[0])
+    shard = int(even_shard_map(len(shards))[bucket])
+    table = shards[shard].table(spec.name)
+    row, slot = table.inspect(fid), fid >> _SLOT_BITS
+    policy = _policy(spec, slot)
+    ttl_s = None if policy is None else policy.ttl_s
+    return InspectedRow(
+        table=spec.name,
+        fid=fid,
+        slot=slot,
+        shard=shard,
+        bucket=bucket,
+        present=row is not None,
+        last_seen_s=None if row is None else row.last_seen_s,
+        expires_s=None if row is None or ttl_s is None else row.last_seen_s + ttl_s,
+        weights=(table.pull(fids)[0] if row is None else row.weights).tolist(),
+        state=[] if row is None else row.state.tolist(),
+        occurrences=table.admission.count(fid),
+        name=_name_of(shards[shard], fid),
+        counted=_counted_of(shards[shard], fid),
+    )
+
+
+def _name_of(shard: Shard, fid: int) -> str | None:
+    if not name_tables_in(table.name for table in shard.spec.tables):
+        return None
+    [name], _ = decoded_names(
+        np.array([fid], np.uint64), lambda table, fids: shard.table(table).pull(fids)
+    )
+    return name or None
+
+
+def _counted_of(shard: Shard, fid: int) -> str | None:
+    for spec in shard.spec.tables:
+        if isinstance(spec.rule, WindowedCounters) and (row := shard.table(spec.name).inspect(fid)):
+            now_s = shard.stats().event_ts_us // 1_000_000
+            found = decode_counters(spec.rule, row.weights[None, :], shard.spec.features, now_s)
+            return found.in_words(0, now_s)
+    return None
+
+
+def _inspected_slot(
+    shards: Sequence[Shard], spec: TableSpec, slot: int, rows: int, order: RowOrder
+) -> InspectedSlot:
+    policy = _policy(spec, slot)
+    seen_s: list[int] = []
+    count = 0
+    examples: list[InspectedRow] = []
+    for shard in shards:
+        stored = shard.table(spec.name).export()
+        here = np.flatnonzero(stored.fids >> np.uint64(_SLOT_BITS) == slot)
+        if here.size:
+            count += here.size
+            last_seen_s = stored.last_seen_s[here]
+            seen_s += [int(last_seen_s.min()), int(last_seen_s.max())]
+            first = stored.fids[first_rows(stored, here, order, rows)]
+            examples += [_inspected_row(shards, spec, fid) for fid in first.tolist()]
+    return InspectedSlot(
+        table=spec.name,
+        slot=slot,
+        settings=named_settings(
+            shards[0].spec.features,
+            spec.name,
+            slot,
+            "default settings" if policy is None else slot_settings(policy),
+        ),
+        rows=count,
+        oldest_seen_s=min(seen_s, default=None),
+        newest_seen_s=max(seen_s, default=None),
+        examples=sorted(examples, key=lambda row: order_key(row, order))[:rows],
+    )
+
+
+def describe_optimizer(optimizer: Optimizer | MergeRule) -> str:
+    """Describe an optimizer and its settings, using its name in job files."""
+    _, _, settings = repr(optimizer).partition("(")
+    return f"{optimizer.name} ({settings}"

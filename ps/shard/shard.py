@@ -1,0 +1,480 @@
+"""The shard: a deterministic state machine over tables, dense variables and stream positions.
+
+It uses no clock, thread, socket or file, so the same calls always produce the same state.
+"""
+
+from __future__ import annotations
+
+from contextlib import nullcontext
+from dataclasses import replace
+from typing import TYPE_CHECKING
+
+import numpy as np
+
+from trilith.base.errors import SealInProgressError, SpecError, UnknownTableError
+from trilith.ps.admission import AdmissionFilter
+from trilith.ps.dense.store import DenseStore
+from trilith.ps.gradients import check_gradient
+from trilith.ps.messages import WITH_STATE, Pulled, PushReceipt, ShardStats
+from trilith.ps.optimizers.kalman import LINEAR
+from trilith.ps.shard.alignment import Trained
+from trilith.ps.shard.delay import compensated
+from trilith.ps.shard.digest import digest_of
+from trilith.ps.shard.example_push import ShardSteps, check_optimizer, learn_checked
+from trilith.ps.shard.handle import Done
+from trilith.ps.shard.headers import (
+    apply_header,
+    check_origin,
+    check_weights,
+    filter_deltas,
+    is_next,
+    new_header,
+)
+from trilith.ps.shard.progress import Progress
+from trilith.ps.shard.spec import ShardSpec
+from trilith.ps.shard.weights import ShardWeights
+from trilith.ps.state.tables import StateTables
+from trilith.ps.table import Table
+from trilith.ps.table.budget import MemoryBudget
+from trilith.ps.table.checks import check_update
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping
+
+    from trilith.base.arrays import F32, U64
+    from trilith.ps.block.block import Block, Cursor, TableDelta
+    from trilith.ps.messages import ExamplePush, Origin, Push, RowGradients
+    from trilith.ps.stream import Positions
+
+__all__ = ["Shard", "ShardSpec"]
+
+# Each push scans at least this many rows for expiry, or a multiple of the rows it touched. A full sweep
+# therefore takes a fraction of the pushes that would fill the table.
+_EXPIRY_FLOOR_ROWS = 1_024
+_EXPIRY_ROWS_PER_FID = 2
+_WHOLE_TABLE = 1 << 62
+_DELAY_RATE = 1 / 64
+
+
+class Shard:
+    """One shard of a model's parameters. Each push is applied atomically and exactly once.
+
+    A shard either trains (push, seal) or replicates another shard (load, adopt, apply). promote() switches it
+    from replicating to training. Its state depends only on the stream, not on sharding or restores. The
+    exception is a full table or shard, whose rows depend on the memory layout.
+    """
+
+    def __init__(self, spec: ShardSpec, *, generation: int = 0) -> None:
+        self.spec = spec
+        self._tables = {table.name: Table(table, seed=spec.seed) for table in spec.tables}
+        self._state = StateTables(self._tables)
+        self.budget = MemoryBudget(self._tables.values(), spec.memory_bytes, evicts=spec.evicts)
+        self._dense = DenseStore(spec.dense, spec.seed)
+        self._progress = Progress(generation)
+        self._sealing: Block | None = None
+        # The moving average of the number of pushes between a batch's pull and its push. Not saved.
+        self.gradient_delay = 0.0
+
+    @property
+    def cursor(self) -> Cursor:
+        """The shard's latest model version, with the leadership number (fencing token) that created it."""
+        return self._progress.cursor
+
+    @property
+    def trained(self) -> Trained:
+        """The number of records trained on and the latest event time. Safe to read during a push."""
+        return Trained(self._progress.records, self._progress.event_ts_us)
+
+    @property
+    def dense(self) -> DenseStore:
+        """The dense variables, for training in place."""
+        return self._dense
+
+    def table(self, name: str) -> Table:
+        """Return the named table, for single-process training and inspection."""
+        if name not in self._tables:
+            raise UnknownTableError(name, sorted(self._tables))
+        return self._tables[name]
+
+    def pull(self, fids: Mapping[str, U64]) -> dict[str, F32]:
+        """Return a copy of the rows for each table's fids: uint64[n] -> float32[n, width]."""
+        rows = {}
+        for key, wanted in fids.items():
+            table = self.table(key.removesuffix(WITH_STATE))
+            rows[key] = table.pull(wanted) if key in self._tables else table.pull_with_state(wanted)
+        return rows
+
+    def pull_dense(self) -> dict[str, F32]:
+        """Return copies of the dense variables."""
+        return self._dense.values()
+
+    def positions(self) -> Positions:
+        """Return the offset of the first record not yet trained on, for each stream partition."""
+        return dict(self._progress.positions)
+
+    def owners(self) -> dict[str, int]:
+        """Return the generation (fencing token) of the worker that owns each stream partition."""
+        return dict(self._progress.owners)
+
+    def push(self, push: Push) -> PushReceipt:
+        """Apply one batch's gradients and state updates, unless its offsets were already applied.
+
+        Raises StaleGenerationError, PositionGapError, UnknownTableError, ShapeError, NonFiniteGradientError or
+        TableFullError, and then leaves the shard unchanged.
+        """
+        if self._is_repeat(push):
+            return PushReceipt(applied=False)
+        now_s, trained = self.now_s(push.event_ts_us), {}
+        for key, gradients in push.rows.items():
+            name = key.removesuffix(WITH_STATE)
+            self.table(name).check(gradients, now_s=now_s, with_state=key != name)
+            check_gradient(f"table {name!r}", gradients.grads)
+            trained[name] = gradients.fids
+        self._check_state(push, trained)
+        if push.dense:
+            self._dense.check(push.dense)
+
+        self.budget.before_push()
+        salt = self._progress.salt()
+        created = rejected = fids = 0
+        for key, given in sorted(push.rows.items()):
+            name = key.removesuffix(WITH_STATE)
+            gradients = self._current(name, given, push.origin) if key == name else given
+            made, turned_away = self._tables[name].push(gradients, now_s=now_s, salt=salt)
+            created += made
+            rejected += turned_away
+            fids += given.fids.size
+        self._dense.apply(push.dense, push.origin, self._progress.pushes_applied)
+        self.finish_push(push, fids)
+        return PushReceipt(applied=True, rows_created=created, rows_rejected=rejected)
+
+    def begin_pull(self, fids: Mapping[str, U64], *, dense: bool) -> Done[Pulled]:
+        """Pull rows, and dense variables if `dense` is set, synchronously."""
+        variables = self.pull_dense() if dense else {}
+        if LINEAR in variables and any(key.endswith(WITH_STATE) for key in fids):
+            variables[LINEAR + WITH_STATE] = self._dense.words(LINEAR).copy()
+        return Done(Pulled(self.pull(fids), variables, (self._progress.pushes_applied,)))
+
+    def begin_push(self, push: Push) -> Done[PushReceipt]:
+        return Done(self.push(push))
+
+    def close(self) -> None:
+        """Do nothing, because an in-process shard has no connection to close."""
+
+    def learn_examples(self, examples: ExamplePush) -> F32 | None:
+        """Train on a batch one example at a time, and return each example's prediction before its update.
+
+        Returns float32[n], or None if the batch was already applied. Raises the errors of push(), or
+        SpecError if the table does not support per-example training (ps.shard.example_push).
+        """
+        table = self.table(examples.table)
+        check_optimizer(table, examples)
+        if self._is_repeat(examples):
+            return None
+        now_s = self.now_s(examples.event_ts_us)
+        table.check_room(examples.fids, now_s=now_s)
+        self._check_state(examples, {examples.table: examples.fids})
+        if examples.vectors is not None and examples.origin is not None:
+            table.check(examples.vectors, now_s=now_s)
+            vectors = self._current(examples.table, examples.vectors, examples.origin)
+            examples = replace(examples, vectors=vectors)
+        self.budget.before_push()
+        probabilities = learn_checked(
+            table,
+            self._dense,
+            examples,
+            now_s=now_s,
+            salt=self._progress.salt(),
+            version=self._progress.pushes_applied,
+        )
+        self.finish_push(examples, examples.fids.size)
+        return probabilities
+
+    def lent(self) -> nullcontext[Shard]:
+        """Return a context that gives this shard, which has no lock (LendingShard)."""
+        return nullcontext(self)
+
+    def now_s(self, event_ts_us: int) -> int:
+        """Return the shard's event time once it has a batch with this time."""
+        return self._progress.now_s(event_ts_us)
+
+    def can_take(self, push: Push, table: str, new_rows: int) -> bool:
+        """Return whether a batch comes next and fits into `table`. Raises as push() does for offsets and state."""
+        if self._progress.is_applied(push.spans, push.generation):
+            return False
+        self._check_state(push, {})
+        new_rows += push.state[table].fids.size if table in push.state else 0
+        rows = self.table(table).rows
+        return len(rows) + new_rows <= rows.capacity_rows and self.budget.fill < 1
+
+    def _check_state(self, push: Push | ExamplePush, trained: Mapping[str, U64]) -> None:
+        """Raise unless the state updates are valid, and their IDs fit together with each table's trained IDs."""
+        for name, update in push.state.items():
+            check_update((table := self.table(name)).spec, update)
+            fids = np.append(update.fids, trained[name]) if name in trained else update.fids
+            table.check_room(fids, now_s=self.now_s(push.event_ts_us))
+
+    def steps(self, example: ExamplePush) -> ShardSteps:
+        """Begin a run of single examples, which costs far less than a push for each. Needs the Kalman optimizer."""
+        return ShardSteps(
+            self.table(example.table), self._dense, self._progress, self.budget, example
+        )
+
+    def _current(self, table: str, gradients: RowGradients, origin: Origin | None) -> RowGradients:
+        """Correct the gradients for staleness if other pushes were applied since their weights were pulled."""
+        if origin is None or gradients.projections is None or not self._delay(origin):
+            return gradients
+        return compensated(gradients, self._tables[table].pull(gradients.fids), origin.fields)
+
+    def _delay(self, origin: Origin | None) -> int:
+        """Return how many pushes were applied since a pull."""
+        return 0 if origin is None else max(self._progress.pushes_applied - origin.versions[0], 0)
+
+    def _is_repeat(self, push: Push | ExamplePush) -> bool:
+        """Return whether a batch was already applied. If so, count it and store its fencing token."""
+        if not self._progress.is_applied(push.spans, push.generation):
+            return False
+        self._progress.owners.update((span.partition, push.generation) for span in push.spans)
+        self._progress.pushes_repeated += 1
+        return True
+
+    def finish_push(self, push: Push | ExamplePush, fids: int) -> None:
+        """Apply the state updates of a batch that has trained `fids` IDs, record its offsets, and expire some rows."""
+        now_s = self._progress.now_s(push.event_ts_us)
+        if push.state:
+            self._state.apply(push.state, now_s)
+        self.gradient_delay += _DELAY_RATE * (self._delay(push.origin) - self.gradient_delay)
+        self._progress.advance(push.spans, push.generation, push.event_ts_us, push.ingest_us)
+        budget_rows = max(_EXPIRY_FLOOR_ROWS, _EXPIRY_ROWS_PER_FID * fids)
+        for table in self._tables.values():
+            table.expire(now_s=now_s, budget_rows=budget_rows)
+        self.budget.after_push()
+        self._state.remove_orphans()
+
+    def forget_removals(self) -> None:
+        """Clear the lists of removed IDs. Use this only if the shard publishes no model updates."""
+        self._state.remove_orphans()
+        for table in self._tables.values():
+            table.drain_removals()
+
+    def expire(self, now_s: int, budget_rows: int) -> dict[str, int]:
+        """Remove expired rows, scanning at most budget_rows per table. Return the counts by table."""
+        return {
+            name: table.expire(now_s=now_s, budget_rows=budget_rows)
+            for name, table in self._tables.items()
+        }
+
+    def count_overdue(self, now_s: int) -> dict[str, int]:
+        """Return the number of expired rows that have not been removed yet, by table."""
+        return {name: table.count_overdue(now_s=now_s) for name, table in self._tables.items()}
+
+    def fence(self, owners: Mapping[str, int]) -> None:
+        """Reject future gradient pushes from workers that have been replaced.
+
+        `owners` maps each stream partition to the fencing token of the worker that now reads it. Tokens never
+        decrease, and they are replicated, so a standby that takes over rejects the same pushes.
+        """
+        self._progress.fence(owners)
+
+    def seal(self, sealed_us: int, epoch: int | None = None) -> Block:
+        """Create a model version, and return the changes since the previous one. See begin_seal()."""
+        self.begin_seal(sealed_us, epoch)
+        block = None
+        while block is None:
+            block = self.gather(_WHOLE_TABLE)
+        return block
+
+    def begin_seal(self, sealed_us: int, epoch: int | None = None) -> None:
+        """Create a model version. Call gather() next to collect its changed rows while training continues.
+
+        epoch: The version number, by default the next one. It may skip numbers, but must increase
+            (SpecError).
+        Raises SealInProgressError if the previous version is still being gathered.
+        """
+        if self._sealing is not None:
+            raise SealInProgressError(
+                f"shard {self.spec.shard}: model version {self._sealing.epoch} is still being gathered; "
+                "call gather() until it returns the changes"
+            )
+        progress = self._progress
+        after = progress.begin_epoch(epoch)
+        self._state.remove_orphans()
+        self._sealing = replace(
+            new_header(self.spec, progress, self._tables, sealed_us, base=False),
+            after=after,
+            dense=self._dense.seal(),
+            filters=filter_deltas(self._tables, AdmissionFilter.delta),
+        )
+        for table in self._tables.values():
+            table.begin_seal()
+        progress.follows = progress.ingest_us = None
+
+    def gather(self, budget_rows: int) -> Block | None:
+        """Copy up to budget_rows of the changed rows of the model version that begin_seal() created.
+
+        Returns the model update once it is complete, or else None. Raises SealInProgressError unless
+        begin_seal() was called first.
+        """
+        if self._sealing is None:
+            raise SealInProgressError(
+                f"shard {self.spec.shard}: no model version is being sealed; call begin_seal() first"
+            )
+        tables = sorted(self._tables.items())
+        for _, table in tables:
+            pending_rows = table.pending_rows
+            if not table.gather(budget_rows):
+                return None
+            budget_rows -= pending_rows
+        block, self._sealing = self._sealing, None
+        return replace(block, tables={name: table.finish_seal() for name, table in tables})
+
+    @property
+    def is_sealing(self) -> bool:
+        """Whether begin_seal() has created a model version whose changes gather() has not yet returned."""
+        return self._sealing is not None
+
+    def export(self, sealed_us: int) -> Block:
+        """Return a full snapshot of the shard, labeled with its latest finished model version.
+
+        Call this right after seal(), or newer changes appear both in the snapshot and in the next update.
+        Expired rows that are not yet freed are included, because a rollback can revive them.
+        Raises NonFiniteWeightsError.
+        """
+        return check_weights(self.spec, self._export(sealed_us, with_overdue=True))
+
+    def _export(self, sealed_us: int, *, with_overdue: bool) -> Block:
+        tables = sorted(self._tables.items())
+        rows = {name: table.export(with_overdue=with_overdue) for name, table in tables}
+        return replace(self.base_header(sealed_us), tables=rows)
+
+    def base_header(self, sealed_us: int) -> Block:
+        """Return a full snapshot of the shard without its table rows."""
+        return replace(
+            new_header(self.spec, self._progress, self._tables, sealed_us, base=True),
+            dense=self._dense.export(),
+            filters=filter_deltas(self._tables, AdmissionFilter.export),
+        )
+
+    def weights(self, most_rows: int) -> ShardWeights | None:
+        """Return a copy of the current weights, or None if the shard has more than most_rows rows."""
+        tables = {name: table for name, table in self._tables.items() if not table.spec.is_state}
+        if sum(map(len, tables.values())) > most_rows:
+            return None
+        rows = {name: table.export() for name, table in tables.items()}
+        return ShardWeights(
+            self.spec,
+            {name: (change.fids, change.weights) for name, change in rows.items()},
+            self.pull_dense(),
+        )
+
+    def current_header(self) -> Block:
+        """Return a model update that has the shard's current version and offsets, but no parameters."""
+        return new_header(self.spec, self._progress, self._tables, sealed_us=0, base=False)
+
+    def reserve(self, rows: Mapping[str, int]) -> None:
+        """Size each table's index for the given number of rows, before they are loaded."""
+        for name, n in rows.items():
+            self.table(name).reserve_rows(n)
+
+    def commit_memory(self, rows: Mapping[str, int]) -> None:
+        """Allocate physical memory in advance for the given number of rows per table.
+
+        Another thread may load the rows at the same time.
+        """
+        for name, n in rows.items():
+            self.table(name).commit_memory(n)
+
+    def load(self, table: str, rows: TableDelta, *, fresh: bool = False) -> None:
+        """Load rows from a checkpoint's base snapshot or from one of its updates. Finish with adopt().
+
+        fresh: Whether all feature IDs are unique and new to the table.
+        Raises UnknownTableError, ShapeError or TableFullError, and then loads no rows.
+        """
+        self.table(table).load(rows, fresh=fresh)
+
+    def adopt(self, head: Block) -> None:
+        """Finish a restore: load dense variables, admission filters, counters and stream offsets from `head`.
+
+        State that `head` omits is kept. Raises ForeignBlockError, UnknownTableError or ShapeError, and then
+        leaves the shard unchanged.
+        """
+        check_origin(self.spec, head)
+        self._check_fits(head)
+        apply_header(head, self._progress, self._tables, self._dense)
+
+    def apply(self, block: Block) -> bool:
+        """Apply a model update from the shard's leader. Return False if it was already applied.
+
+        A full snapshot initializes an empty shard. Raises ForeignBlockError, BlockGapError, SpecError,
+        UnknownTableError or ShapeError, and then leaves the shard unchanged.
+        """
+        check_origin(self.spec, block)
+        if not is_next(block, self._progress, self._tables):
+            return False
+        for name, change in block.tables.items():
+            self.table(name).check_change(change)
+        self._check_fits(block)
+        for name, change in block.tables.items():
+            self._tables[name].load(change, fresh=block.base)
+        apply_header(block, self._progress, self._tables, self._dense)
+        return True
+
+    def _check_fits(self, block: Block) -> None:
+        self._dense.check_restore(block.dense)
+        for name in (*block.filters, *block.counters):
+            self.table(name)
+
+    def promote(
+        self, generation: int, *, epoch: int | None = None, follows: Cursor | None = None
+    ) -> None:
+        """Switch this shard from replicating to training. `generation` is its new fencing token.
+
+        epoch: The model version after which numbering continues, by default the shard's current one.
+        follows: The version that the shard's first published update builds on, by default its current one.
+        Raises SpecError if `generation` does not increase, or if `epoch` decreases.
+        """
+        at = self.cursor
+        if generation <= at.generation and at.epoch > 0:
+            raise SpecError(
+                f"shard {self.spec.shard} cannot be promoted to generation {generation}, because this "
+                f"fencing token must exceed that of the leader it replicates, {at.generation}; use a "
+                "higher generation"
+            )
+        if epoch is not None and epoch < at.epoch:
+            raise SpecError(
+                f"shard {self.spec.shard} is at model version {at.epoch} and cannot continue from the "
+                f"earlier version {epoch}"
+            )
+        self._progress.promote(generation, at.epoch if epoch is None else epoch, follows or at)
+
+    def rewind(self, earlier: Shard) -> None:
+        """Copy all trained state except the rows from `earlier`, and include it in the next model update.
+
+        The model version and the owners of partitions are not trained state, so they do not go back.
+        """
+        earlier.fence(self.owners())
+        head = replace(earlier.current_header(), dense=earlier._dense.export())
+        self.adopt(replace(head, epoch=self.cursor.epoch, generation=self.cursor.generation))
+        self._dense.mark_all()
+        for name, table in self._tables.items():
+            table.admission.rewind(earlier.table(name).admission)
+
+    def stats(self) -> ShardStats:
+        progress = self._progress
+        return ShardStats(
+            epoch=progress.epoch,
+            generation=progress.generation,
+            event_ts_us=progress.event_ts_us,
+            pushes_applied=progress.pushes_applied,
+            pushes_repeated=progress.pushes_repeated,
+            tables={name: table.stats() for name, table in self._tables.items()},
+        )
+
+    def digest(self) -> str:
+        """Return a hash of the parameters, admission filters, stream offsets and latest event time.
+
+        The hash ignores memory layout and expired rows. Shards with equal hashes train identically, except
+        for eviction.
+        """
+        whole = self._export(sealed_us=0, with_overdue=False)
+        return digest_of(replace(whole, tables=self._state.without_orphans(whole.tables)))

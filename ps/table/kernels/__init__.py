@@ -1,0 +1,1 @@
+"""Numba kernels that write rows without an optimizer step. They take plain arrays, and never allocate."""

@@ -1,0 +1,323 @@
+"""Assemble raw columns into a training batch of features, labels and event times, and list the bad rows."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field, replace
+from typing import TYPE_CHECKING
+
+import numpy as np
+import pyarrow as pa
+
+from trilith.model.assembly.catalog_updates import UpdateRule
+from trilith.model.assembly.event_time import OffsetClock
+from trilith.model.batch import Batch, FidColumn
+from trilith.model.columns.arrow import is_list, nulls, plain
+from trilith.model.columns.values import shown, texts
+from trilith.model.features.categorical import Categorical, MultiValued
+from trilith.model.features.entries import is_missing
+from trilith.model.features.rows import InputRows
+from trilith.model.features.slates import DRAWN_SLATE
+from trilith.model.fids import is_anonymous, missing_fid, slot_prefix
+from trilith.model.recommender.events import EventWeights
+from trilith.model.recommender.logged import SOURCE
+
+if TYPE_CHECKING:
+    from collections.abc import Collection, Mapping, Sequence
+
+    from trilith.base.arrays import F32, F64, I64, Bool
+    from trilith.model.assembly.checks import ColumnCheckSection
+    from trilith.model.assembly.event_time import EventTimeSpec
+    from trilith.model.assembly.explode import ExplodeSpec
+    from trilith.model.assembly.served_scores import ServedScores
+    from trilith.model.calibration import NegativeSampling
+    from trilith.model.features import FeatureSpec, ValueFeature
+    from trilith.model.features.rows import Rejection
+    from trilith.model.labeling.heads import HeadLabels
+    from trilith.model.labeling.labels import LabelSpec
+    from trilith.model.labeling.sample_weights import WeightSpec
+    from trilith.model.recommender.impressions import ImpressionReader
+    from trilith.ps.stream import Spans
+
+
+@dataclass(frozen=True, slots=True)
+class BadRow:
+    """An input row that was rejected from the batch.
+
+    reason: One of a few fixed strings, so that rejections can be counted by reason.
+    value: The invalid value, formatted for display.
+    """
+
+    row: int
+    reason: str
+    value: str
+
+
+@dataclass(frozen=True, slots=True)
+class Assembled:
+    """A training batch of the valid rows, and the list of rejected rows, both in input order.
+
+    numbers: The values of the numeric columns whose per-ID averages are tracked, or None.
+    """
+
+    batch: Batch
+    bad_rows: Sequence[BadRow]
+    numbers: F64 | None = None
+    notes: Collection[str] = ()
+
+
+@dataclass(frozen=True, slots=True)
+class ExampleSpec:
+    """The specification for turning raw columns into training examples.
+
+    explode: Splits a record with item lists into one example per item.
+    named: The features whose original ID strings are stored.
+    checks: Checks on raw columns. Rows that fail a check are excluded from training.
+    served: Reads the predictions that were served, if the examples have them.
+    impressions: Reads Batch.impressions, if the job has selection rules.
+    """
+
+    features: FeatureSpec
+    label: LabelSpec | HeadLabels
+    event_time: EventTimeSpec | OffsetClock
+    explode: ExplodeSpec | None = None
+    named: tuple[ValueFeature, ...] = ()
+    weight: WeightSpec | None = None
+    sampling: NegativeSampling | None = None
+    checks: Mapping[str, ColumnCheckSection] = field(default_factory=dict)
+    served: ServedScores | None = None
+    impressions: ImpressionReader | None = None
+    encodings: Mapping[str, str] = field(default_factory=dict)  # see ModelRecipe.labels
+
+    @property
+    def answers(self) -> tuple[str, ...]:
+        """The names of the model's outputs: "probability", "prediction", or one name per label."""
+        loss = self.label.loss
+        several = tuple(f"prediction_{name}" for name in loss.heads)
+        return several or ("prediction" if loss.of_numbers else "probability",)
+
+    @property
+    def columns(self) -> tuple[str, ...]:
+        """The distinct names of the required raw columns."""
+        return tuple(dict.fromkeys(self._uses))
+
+    @property
+    def id_columns(self) -> frozenset[str]:
+        """The raw columns whose only use is to become the feature IDs of categorical features."""
+        if self.explode or self.features.computed or isinstance(self.label, EventWeights):
+            return frozenset()
+        uses = [*self._uses, *self.optional_columns]
+        for feature in self.features.features:
+            if type(feature) is not Categorical or feature.attribute_of or feature in self.named:
+                uses += feature.columns
+        return frozenset(name for name in self.features.columns if uses.count(name) == 1)
+
+    @property
+    def _uses(self) -> list[str]:
+        """The required raw columns, once for all features together and once for each other use."""
+        if self.explode is None:
+            named = [*self.features.columns, *self.label.columns]
+            named += [] if self.weight is None else [self.weight.column]
+            named += self.checks
+            named += self.features.counted_numbers
+        else:
+            named = [*self.explode.columns]
+        statistics = self.features.statistics
+        reads_slates = self.features.is_live and not isinstance(self.label, EventWeights)
+        if statistics.depend_on_slate if statistics else reads_slates:
+            named += self._slate_columns
+        if not isinstance(self.event_time, OffsetClock):
+            named.append(self.event_time.column)
+        return named
+
+    @property
+    def optional_columns(self) -> tuple[str, ...]:
+        """The names of the raw columns that are read if the source has them."""
+        served = () if self.served is None else self.served.columns
+        shown = () if self.impressions is None else self.impressions.columns
+        if isinstance(self.label, EventWeights):
+            shown += (SOURCE,) if self.label.click is None else self.label.click.columns
+        return (*self.features.logged, *self._slate_columns, *served, *shown)
+
+    @property
+    def _slate_columns(self) -> list[str]:
+        return [name for name in self.features.slate_columns if name != DRAWN_SLATE]
+
+    def assemble(
+        self,
+        columns: pa.RecordBatch,
+        event_ts_us: I64,
+        spans: Spans = (),
+        ingest_us: int | None = None,
+    ) -> Assembled:
+        """Build a training batch from n raw rows, and report rows with invalid values as bad rows.
+
+        event_ts_us: int64[n]. spans: The stream offsets that the batch covers, including records without
+            examples.
+        Raises FeatureError if a column is missing or has the wrong type.
+        """
+        columns, _ = self.features.with_computed(columns)
+        rows = InputRows(columns, event_ts_us, self.features.missing)
+        rows.encodings = self.encodings
+        labels = self.label.extract(rows)
+        weights = None if self.weight is None else self.weight.extract(rows)
+        for name, check in self.checks.items():
+            check.apply(name, rows)
+        statistics, numbers = self.features.statistics, None
+        if statistics is not None and statistics.numbers:
+            numbers = statistics.numbers_of(rows)
+        extracted = self.features.extract(columns, event_ts_us)
+        ids = extracted.columns
+        clicks: F32 | np.float32 = np.float32(0)
+        if isinstance(self.label, EventWeights):
+            clicks = self.label.clicks(rows)
+            ids = self._clearing(ids, rows, (labels == 0) & np.isnan(clicks))
+        impressions = None if self.impressions is None else self.impressions.extract(rows, clicks)
+        rejections = {**extracted.rejections, **rows.rejections}
+        batch = Batch(
+            size=extracted.size,
+            columns=ids,
+            dense=extracted.dense,
+            event_ts_us=event_ts_us,
+            labels=labels,
+            spans=spans,
+            ingest_us=ingest_us,
+            weights=weights,
+            exact=self.features.exact_numbers(rows),
+            served=None if self.served is None else self.served.extract(columns, labels, spans),
+            impressions=impressions,
+        )
+        return replace(_without(batch, numbers, rejections, columns), notes=rows.notes)
+
+    @property
+    def update_rule(self) -> UpdateRule | None:
+        """The test for catalog updates, or None if the job can have none."""
+        spec = self.features
+        is_recommender = isinstance(self.label, EventWeights)  # it reads its updates as events
+        if self.explode is not None or not (
+            spec.is_live or (spec.recommended and not is_recommender)
+        ):
+            return None
+        computed = {one.name: one.of for one in spec.computed}
+        item = None if is_recommender else spec.recommended
+        return UpdateRule.of(spec.given, self.label.columns, computed, spec.missing, item)
+
+    def assemble_updates(self, columns: pa.RecordBatch, event_ts_us: I64) -> Assembled:
+        """Build a batch of catalog updates, with labels of 0. Only IDs and attributes can make a row bad."""
+        spec, size = self.features, columns.num_rows
+        columns, _ = spec.with_computed(columns)
+        rows = InputRows(columns, event_ts_us, spec.missing)
+        owners = {spec.recommended, *(one.attribute_of for one in spec.features)}
+        own = [f for f in spec.features if f.attribute_of or (f.name in owners and f.columns)]
+        own = [one for one in own if one.attribute_of in {None, *(f.name for f in own)}]
+        described = replace(spec, features=tuple(own), enrichers=(), held={})
+        for name in self.checks.keys() & described.columns:
+            checked = rows.aside()
+            self.checks[name].apply(name, checked)
+            rows.rejections |= {at: r for at, r in checked.rejections.items() if not r.is_missing}
+        extracted = spec.extract(columns, event_ts_us)
+        ids = self._clearing(extracted.columns, rows, np.ones(size, np.bool_))
+        for one in (one for one in described.with_fids if one.name in owners):
+            fids, problem = (
+                ids[one.name].fids,
+                "is a placeholder, whose attributes cannot be stored",
+            )
+            rows.reject(is_anonymous(fids) & ~is_missing(fids), one.name, one.columns[0], problem)
+        heads = len(self.label.loss.heads)
+        batch = Batch(
+            *(size, ids, extracted.dense, event_ts_us),
+            labels=np.zeros((size, heads) if heads else size, np.float32),
+            weights=None if self.weight is None else np.zeros(size, np.float32),
+            exact=spec.exact_numbers(rows),
+            impressions=None if self.impressions is None else self.impressions.none(size),
+        )
+        rejections = {**rows.rejections, **described.extract(columns, event_ts_us).rejections}
+        numbers = np.full((size, len(spec.counted_numbers)), np.nan)
+        return _without(batch, numbers if spec.counted_numbers else None, rejections, columns)
+
+    def _clearing(
+        self, columns: Mapping[str, FidColumn], rows: InputRows, is_update: Bool
+    ) -> Mapping[str, FidColumn]:
+        """Mark the empty lists of catalog updates, which clear an attribute (model.features.attribute_lists)."""
+        found = dict(columns)
+        for one in self.features.features:
+            if isinstance(one, MultiValued) and one.attribute_of and is_update.any():
+                is_cleared = is_update & (found[one.name].lengths == 0) & _are_lists(rows, one)
+                marks = np.full(rows.size, missing_fid(slot_prefix(one.name, one.slot)))
+                found[one.name] = found[one.name].replaced(is_cleared, FidColumn(marks))
+        return found
+
+
+def _are_lists(rows: InputRows, feature: MultiValued) -> Bool:
+    """Return which rows hold a list, even an empty one, as opposed to a missing value."""
+    column = plain(rows.column(feature.name, feature.column))
+    if is_list(column.type):
+        return ~nulls(column)
+    return np.array([text == "[]" for text in texts(column)[0].to_pylist()], np.bool_)
+
+
+def _without(
+    batch: Batch, numbers: F64 | None, rejections: Mapping[int, Rejection], columns: pa.RecordBatch
+) -> Assembled:
+    """Separate the rejected rows of a batch from the others."""
+    if not rejections:
+        return Assembled(batch, (), numbers)
+    # An optional column can be the reason by its absence.
+    for name in {one.column for one in rejections.values()} - {*columns.schema.names}:
+        columns = columns.append_column(name, pa.nulls(columns.num_rows))
+    bad_rows = [
+        BadRow(row, found.reason, shown(columns.column(found.column)[row]))
+        for row, found in sorted(rejections.items())
+    ]
+    good = np.ones(batch.size, np.bool_)
+    good[[bad.row for bad in bad_rows]] = False
+    numbers = None if numbers is None else numbers[good]
+    return Assembled(select(batch, np.flatnonzero(good)), bad_rows, numbers)
+
+
+def select(batch: Batch, rows: I64) -> Batch:
+    """Return a new batch of the given rows (int64[k]), in that order. Batch-level metadata is kept."""
+    labels: F32 | None = None if batch.labels is None else batch.labels[rows]
+    return Batch(
+        size=len(rows),
+        columns={name: column.take(rows) for name, column in batch.columns.items()},
+        dense=batch.dense[rows],
+        event_ts_us=batch.event_ts_us[rows],
+        labels=labels,
+        spans=batch.spans,
+        ingest_us=batch.ingest_us,
+        weights=None if batch.weights is None else batch.weights[rows],
+        sampling=batch.sampling,
+        ranks=None if batch.ranks is None else batch.ranks[rows],
+        exact=None if batch.exact is None else batch.exact[rows],
+        served=None if batch.served is None else batch.served[rows],
+        hashes=None if batch.hashes is None else batch.hashes[rows],
+        repeats=None if batch.repeats is None else batch.repeats[rows],
+        impressions=None if batch.impressions is None else batch.impressions[rows],
+    )
+
+
+def concatenated(batches: Sequence[Batch]) -> Batch:
+    """Concatenate one or more batches with the same features. Batch-level fields come from the first."""
+    first = batches[0]
+    labels = [batch.labels for batch in batches if batch.labels is not None]
+    weights = [batch.weights for batch in batches if batch.weights is not None]
+    exact = [batch.exact for batch in batches if batch.exact is not None]
+    hashes = [np.zeros(b.size, np.uint64) if b.hashes is None else b.hashes for b in batches]
+    served = [batch.served for batch in batches if batch.served is not None]
+    shown = [batch.impressions for batch in batches if batch.impressions is not None]
+    return replace(
+        first,
+        size=sum(batch.size for batch in batches),
+        columns={
+            name: FidColumn.concatenated([batch.columns[name] for batch in batches])
+            for name in first.columns
+        },
+        dense=np.concatenate([batch.dense for batch in batches]),
+        event_ts_us=np.concatenate([batch.event_ts_us for batch in batches]),
+        labels=np.concatenate(labels) if labels else None,
+        weights=np.concatenate(weights) if weights else None,
+        exact=np.concatenate(exact) if len(exact) == len(batches) else None,
+        served=np.concatenate(served) if len(served) == len(batches) else None,
+        hashes=None if first.hashes is None else np.concatenate(hashes),
+        impressions=np.concatenate(shown) if len(shown) == len(batches) else None,
+    )

@@ -1,0 +1,114 @@
+"""Recognize catalog updates: records that describe an ID's attributes and are no examples (ADR 0093)."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, NamedTuple
+
+import numpy as np
+import pyarrow.types as pt
+
+from trilith.model.columns.arrow import is_list, lists_of, nulls, plain
+from trilith.model.columns.values import identifiers
+from trilith.model.fids import MISSING_IDENTITY, column_fids
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Mapping, Sequence
+
+    import pyarrow as pa
+
+    from trilith.base.arrays import Bool
+    from trilith.model.columns.missing import MissingTexts
+    from trilith.model.features import Feature
+
+_OF_IMPRESSIONS = ("request_id", "position")
+
+
+class _Owner(NamedTuple):
+    """The raw columns of an ID feature, of its attributes, and of all other features and the labels."""
+
+    ids: frozenset[str]
+    attributes: frozenset[str]
+    others: frozenset[str]
+
+
+@dataclass(frozen=True, slots=True)
+class UpdateRule:
+    """The test for a catalog update, which has an ID and some of its attributes, but no label or other feature.
+
+    A recommended item needs no attribute.
+
+    An example whose label is missing by mistake has other features, such as a user, so it is still rejected.
+    """
+
+    owners: tuple[_Owner, ...]
+    missing: MissingTexts
+
+    @classmethod
+    def of(
+        cls,
+        features: Sequence[Feature],
+        labels: Iterable[str],
+        computed: Mapping[str, Iterable[str]],
+        missing: MissingTexts,
+        recommended: str | None = None,
+    ) -> UpdateRule | None:
+        """Return the rule of a job, or None if its records cannot be told to be updates.
+
+        labels: The label columns. computed: The raw columns of each computed column.
+        recommended: The feature of the recommended items, if any.
+        """
+
+        def raw(own: Iterable[Feature]) -> frozenset[str]:
+            names = (name for one in own for name in one.columns)
+            return frozenset(one for name in names for one in computed.get(name, (name,)))
+
+        owners = []
+        for owner in features:
+            ids = raw([owner])
+            attributes = raw(one for one in features if one.attribute_of == owner.name) - ids
+            if not ids or not (others := (raw(features) - ids - attributes)):
+                continue
+            if attributes:
+                owners.append(_Owner(ids, attributes, others.union(labels)))
+            if owner.name == recommended:
+                # An anonymous user's impression that lacks its label is no update.
+                owners.append(_Owner(ids, ids, others.union(labels, _OF_IMPRESSIONS)))
+        return cls(tuple(owners), missing) if owners else None
+
+    def with_events(self, item: str, users: Iterable[str], others: Iterable[str]) -> UpdateRule:
+        """Return a rule that also matches a feed's outside events: an item and a user, but none of `others`."""
+        events = _Owner(frozenset([item]), frozenset(users), frozenset(others))
+        return UpdateRule((*self.owners, events), self.missing)
+
+    def matches(self, columns: pa.RecordBatch) -> Bool:
+        """Return a mask of the records that are catalog updates."""
+        found = np.zeros(columns.num_rows, np.bool_)
+        for owner in self.owners:
+            own = np.ones(columns.num_rows, np.bool_)
+            for name in sorted(owner.others):
+                own &= ~self._has_value(columns, name, is_attribute=False)
+                if not own.any():
+                    break
+            else:
+                ids = [self._has_value(columns, name, is_attribute=False) for name in owner.ids]
+                given = [self._has_value(columns, n, is_attribute=True) for n in owner.attributes]
+                found |= own & np.any(ids, axis=0) & np.any(given, axis=0)
+        return found
+
+    def _has_value(self, columns: pa.RecordBatch, name: str, *, is_attribute: bool) -> Bool:
+        """Return which records have a value in a column. An empty list is a value only for an attribute."""
+        names = columns.schema.names
+        # Records that a source has not read yet hold "user.id" in the column "user".
+        while name not in names and "." in name:
+            name = name.rpartition(".")[0]
+        if name not in names:
+            return np.zeros(columns.num_rows, np.bool_)
+        column = plain(columns[name])
+        if is_list(column.type) and not is_attribute:
+            return np.diff(lists_of(column).offsets) > 0
+        if pt.is_nested(column.type):
+            return ~nulls(column)
+        values, failed = identifiers(column)
+        found: Bool = column_fids(np.uint64(0), values, self.missing) != MISSING_IDENTITY
+        return found if failed is None else found | failed

@@ -1,0 +1,390 @@
+"""Explode a record with a list of shown items into one example per item.
+
+The record keeps a single stream offset and is used either whole or not at all. A click on an item that was
+not shown, or lists of different lengths, invalidate the entire record.
+"""
+
+from __future__ import annotations
+
+import re
+from typing import TYPE_CHECKING, Annotated, Any, NamedTuple
+
+import numpy as np
+import pyarrow as pa
+import pyarrow.compute as pc
+import pyarrow.types as pt
+
+from trilith.base.section import Text, bounded, key, section, written_as
+from trilith.model.columns.arrow import is_list, lists_of, nulls, plain, take, trimmed, without
+from trilith.model.columns.list_parsing import NO_LIST, lists_in
+from trilith.model.columns.missing import USUAL_MISSING, MissingTexts
+from trilith.model.columns.numbers import numbers_of
+from trilith.model.columns.values import identifiers, texts
+from trilith.model.errors import FeatureError
+from trilith.model.features.rows import NOT_TEXT, Rejection
+from trilith.model.fids import MISSING_IDENTITY, column_fids
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping
+
+    from trilith.base.arrays import I64, U64, Bool
+    from trilith.model.columns.arrow import Column
+
+LABEL = "label"
+_SUBJECT = "explode"
+
+
+class Exploded(NamedTuple):
+    """The m examples made from records with item lists, and the reason for each rejected record.
+
+    records: The input row of each example, int64[m], ascending.
+    """
+
+    columns: pa.RecordBatch
+    records: I64
+    rejections: Mapping[int, Rejection]
+
+
+class _Values(NamedTuple):
+    """A list column in which row i is values[starts[i] : starts[i] + lengths[i]] (both int64[n]).
+
+    closed: bool[n], True if the row's last value is empty, as after the trailing separator in "a|b|".
+    """
+
+    starts: I64
+    lengths: I64
+    values: Column
+    closed: Bool
+
+
+@section
+class ExplodeSpec:
+    """Splits a record that lists several shown items, as in feed and news logs, into one example per item.
+
+    Features, labels and metrics then read these examples. Other columns are copied from the record to each
+    example. The label is an exploded column, or comes from `positive_in`, `positive_at` or `label_after`.
+    """
+
+    schema_name = "ExplodeSection"
+
+    # Maps each example column to the record column with one value per item. The first column holds the items.
+    # An empty list in another column means null for all items. A list, a delimited string and a single scalar
+    # are equivalent.
+    lists: Annotated[
+        dict[str, str],
+        written_as(
+            Annotated[dict[Text, Text], bounded(min_length=1)]
+            | Annotated[tuple[Text, ...], bounded(min_length=1)]
+        ),
+    ] = key(
+        "List columns to explode: first the shown items, then any per-item values. Write a list of "
+        "columns, or a mapping from new column name to source column.",
+        {"item": "shown", "price": "prices"},
+        ["shown", "prices"],
+        name="columns",
+    )
+    separator: str | None = key(
+        "Delimiter between items if the lists are stored as strings. A space matches any whitespace. "
+        "If null, the columns must already be lists.",
+        "|",
+        min_length=1,
+        default=None,
+    )
+    positive_in: Text | None = key(
+        "Column that holds the clicked item or items.", "clicked", default=None
+    )
+    positive_at: Text | None = key(
+        "Column that holds the list positions of the clicked items. A missing value means no click.",
+        "clicked_at",
+        default=None,
+    )
+    first_place: int = key(
+        "Number of the first list position in `positive_at`: 0 or 1.", 1, ge=0, le=1, default=0
+    )
+    label_after: str | None = key(
+        "Delimiter between an item and its label in one string, such as the hyphen in N55689-1.",
+        "-",
+        min_length=1,
+        default=None,
+    )
+    position: Text | None = key(
+        "Name of a new column that holds each item's position in the list, for use as a feature. See "
+        "also the feature key `in_requests`.",
+        "place",
+        default=None,
+    )
+    max_items: int = key(
+        "Records with more items than this are quarantined.",
+        500,
+        ge=1,
+        le=1_000_000,
+        default=10_000,
+    )
+    # Columns that all examples of a record share.
+    repeated: tuple[str, ...] = ()
+    # Optional record columns, with either one value per item or one value for all items.
+    optional: tuple[str, ...] = ()
+    # Record columns whose list entries are never split further, such as vectors or titles.
+    whole: tuple[str, ...] = ()
+    # Strings that mean a missing value. In place of a list, they mean an empty list.
+    missing: MissingTexts = USUAL_MISSING
+
+    def __post_init__(self) -> None:
+        if not self.lists:
+            raise FeatureError(_SUBJECT, "no list column is set; specify the shown items' column")
+        if "" in (self.separator, self.label_after):
+            raise FeatureError(_SUBJECT, "a separator is empty; remove it or give it a value")
+        if sum(map(bool, (self.positive_in, self.positive_at, self.label_after))) > 1:
+            raise FeatureError(_SUBJECT, "set only one of positive_in, positive_at and label_after")
+        made = [*dict.fromkeys(self.lists), *([LABEL] if self.gives_label else []), self.position]
+        for name in made:
+            if made.count(name) > 1:
+                raise FeatureError(_SUBJECT, f"column {name!r} would be created twice")
+
+    @property
+    def gives_label(self) -> bool:
+        return bool(self.positive_in or self.positive_at or self.label_after)
+
+    @property
+    def makes(self) -> tuple[str, ...]:
+        """The columns created by splitting records into examples. They hide same-named input columns."""
+        label = (LABEL,) if self.gives_label else ()
+        return (*self.lists, *label, *filter(None, [self.position]))
+
+    @property
+    def columns(self) -> tuple[str, ...]:
+        """The distinct input columns that are read to split a record into one example per item."""
+        marks = filter(None, [self.positive_in, self.positive_at])
+        return tuple(dict.fromkeys([*self.lists.values(), *marks, *self.repeated]))
+
+    def sizes(self, columns: pa.RecordBatch) -> I64:
+        """Estimate the number of examples (at least 1) from each record, as int64[n]. This is deterministic."""
+        column, _ = _decoded(plain(self._column(columns, self._items)))
+        if pt.is_string(column.type) and self.separator is not None:
+            found: Any = pc.call_function(
+                "count_substring", [trimmed(column)], pc.MatchSubstringOptions(self.separator)
+            )
+            sizes = found.fill_null(0).to_numpy(zero_copy_only=False).astype(np.int64) + 1
+        else:
+            sizes = np.diff(lists_of(column).offsets)
+        return np.where(sizes > self.max_items, 1, np.maximum(sizes, 1))
+
+    def explode(self, columns: pa.RecordBatch) -> Exploded:
+        """Explode records into examples. Raises FeatureError if a column is missing."""
+        rejections: dict[int, Rejection] = {}
+        found = self._lists(columns, rejections)
+        usable = np.ones(columns.num_rows, np.bool_)
+        usable[list(rejections)] = False
+        # Drop rejected records before expanding them, because they may be huge.
+        sizes = np.where(usable, found[self._items].lengths, 0)
+        records = np.repeat(np.arange(len(sizes)), sizes)
+        places = np.arange(len(records)) - (np.cumsum(sizes) - sizes)[records]
+        made = {name: _taken(found[source], records, places) for name, source in self.lists.items()}
+        if self.gives_label:
+            self._add_label(made, columns, records, sizes, rejections)
+        if self.position is not None:
+            made[self.position] = pa.array(places + self.first_place)
+        for name in self.repeated:
+            made[name] = _repeated(self._column(columns, name), records)
+        there = {*columns.schema.names}
+        for name in self.optional:
+            if name in there and not pt.is_null(columns.column(name).type):
+                beside = self._beside(columns, name, sizes, rejections)
+                has_one = beside.lengths == 1
+                made[name] = _taken(beside, records, np.where(has_one[records], 0, places))
+        whole = pa.RecordBatch.from_pydict(made)
+        usable[list(rejections)] = False
+        kept = usable[records]
+        if kept.all():
+            return Exploded(whole, records, rejections)
+        mask: Any = pa.array(kept)
+        return Exploded(whole.filter(mask), records[kept], rejections)
+
+    def _lists(
+        self, columns: pa.RecordBatch, rejections: dict[int, Rejection]
+    ) -> dict[str, _Values]:
+        """Return the lists by record column, and reject records whose list lengths do not match."""
+        name = self._items
+        items = self._values(columns, name, rejections)
+        items = items._replace(lengths=items.lengths - items.closed)
+        sizes = items.lengths
+        _reject(rejections, sizes == 0, name, "holds no items")
+        _reject(rejections, sizes > self.max_items, name, f"holds over {self.max_items:,} items")
+        found = {name: items}
+        for other in dict.fromkeys(self.lists.values()):
+            if other == name:
+                continue
+            found[other] = self._beside(columns, other, sizes, rejections)
+        return found
+
+    def _beside(
+        self, columns: pa.RecordBatch, name: str, sizes: I64, rejections: dict[int, Rejection]
+    ) -> _Values:
+        """Read a column with one value per item, and reject records whose list has the wrong length."""
+        beside = self._values(columns, name, rejections)
+        extra = beside.closed & (beside.lengths == sizes + 1)
+        lengths = beside.lengths - extra
+        differs = (lengths != sizes) & (lengths > 0) & (sizes > 0)
+        if name in self.optional:
+            differs &= lengths != 1
+        _reject(rejections, differs, name, f"has another number of values than {self._items!r}")
+        return beside._replace(lengths=np.where(differs, 0, lengths))
+
+    def _add_label(
+        self,
+        made: dict[str, Column],
+        columns: pa.RecordBatch,
+        records: I64,
+        sizes: I64,
+        rejections: dict[int, Rejection],
+    ) -> None:
+        """Add the column "label" to the examples. sizes: int64[n], the number of examples per record."""
+        first = next(iter(self.lists))
+        if self.label_after is not None:
+            made[first], made[LABEL] = _parted(made[first], self.label_after)
+            return
+        if self.positive_in is not None:
+            name, problem = self.positive_in, f"has an item that {self._items!r} lacks"
+            chosen = self._values(columns, name, rejections)
+            positive, strange = self._among(made[first], records, chosen)
+        else:
+            name, problem = self.positive_at or "", f"is no place in {self._items!r}"
+            chosen = self._values(columns, name, rejections)
+            positive, strange = self._at(sizes, chosen)
+        _reject(rejections, strange, name, problem)
+        made[LABEL] = pa.array(positive.astype(np.int8))
+
+    @property
+    def _items(self) -> str:
+        return next(iter(self.lists.values()))
+
+    def _column(self, columns: pa.RecordBatch, name: str) -> Column:
+        if name not in columns.schema.names:
+            there = ", ".join(columns.schema.names) or "no columns"
+            raise FeatureError(_SUBJECT, f"column {name!r} is missing; the data has {there}")
+        return columns.column(name)
+
+    def _values(
+        self, columns: pa.RecordBatch, name: str, rejections: dict[int, Rejection]
+    ) -> _Values:
+        """Read a column as lists, and reject records whose strings are not valid lists."""
+        column = plain(self._column(columns, name))
+        if not is_list(column.type):
+            column, failed = _decoded(column)
+            _reject(rejections, failed, name, NOT_TEXT)
+            if pt.is_string(column.type):
+                column = without(column, self._is_missing(column))
+        lists = lists_of(column)
+        offsets = lists.offsets
+        values, failed = _decoded(lists.values)
+        if failed.any():
+            owners = np.searchsorted(offsets, np.flatnonzero(failed), side="right") - 1
+            _reject(rejections, np.isin(np.arange(len(column)), owners), name, NOT_TEXT)
+        closed = np.zeros(len(column), np.bool_)
+        if name in self.whole and is_list(column.type):
+            return _Values(offsets[:-1], np.diff(offsets), values, closed)
+        found = None
+        if pt.is_string(values.type):
+            found = lists_in(values, self.separator, in_lists=is_list(column.type))
+        if found is not None:
+            if found.broken is not None:
+                owners = np.searchsorted(offsets, np.flatnonzero(found.broken), side="right") - 1
+                _reject(rejections, np.isin(np.arange(len(column)), owners), name, NO_LIST)
+            offsets, values = found.lists.offsets[offsets], found.lists.values
+        if self.separator is not None and pt.is_string(values.type):
+            parts = lists_of(
+                pc.call_function("utf8_split_whitespace", [trimmed(values)])
+                if self.separator == " "
+                else pc.split_pattern(values, self.separator)
+            )
+            offsets, values = parts.offsets[offsets], trimmed(parts.values)
+            several = np.flatnonzero(np.diff(offsets) > 1)
+            closed[several] = nulls(take(values, offsets[several + 1] - 1))
+        return _Values(offsets[:-1], np.diff(offsets), values, closed)
+
+    def _is_missing(self, column: Column) -> Bool:
+        """Return a mask of the strings that are blank or mean a missing value."""
+        bare = trimmed(column)
+        spelled: Any = pc.is_in(bare, value_set=pa.array(self.missing.texts, pa.string()))
+        missing: Bool = nulls(bare) | np.asarray(spelled)
+        return missing
+
+    def _at(self, sizes: I64, chosen: _Values) -> tuple[Bool, Bool]:
+        """Return masks of the examples at clicked positions and of the records with an invalid position."""
+        owners = np.repeat(np.arange(len(sizes)), chosen.lengths)
+        numbers = numbers_of(chosen.values, self.missing)
+        places = numbers.values - self.first_place
+        chose = ~numbers.missing & (places != -1)
+        owners, places = owners[chose], places[chose]
+        exists = (places >= 0) & (places < sizes[owners]) & (places == np.floor(places))
+        strange = np.zeros(len(sizes), np.bool_)
+        strange[owners[~exists]] = True
+        positive = np.zeros(int(sizes.sum()), np.bool_)
+        positive[(np.cumsum(sizes) - sizes)[owners[exists]] + places[exists].astype(np.int64)] = (
+            True
+        )
+        return positive, strange
+
+    def _among(self, items: Column, records: I64, chosen: _Values) -> tuple[Bool, Bool]:
+        """Return masks of the clicked examples and of the records whose clicked item was not shown."""
+        owners = np.repeat(np.arange(len(chosen.lengths)), chosen.lengths)
+        wanted = self._identities(chosen.values)
+        present = wanted != MISSING_IDENTITY
+        owners, wanted = owners[present], wanted[present]
+        distinct, numbers = np.unique(wanted, return_inverse=True)
+        strange = np.zeros(len(chosen.lengths), np.bool_)
+        marked = np.zeros(len(records), np.bool_)
+        if not len(distinct):
+            return marked, strange
+        own = self._identities(items)
+        at = np.minimum(np.searchsorted(distinct, own), len(distinct) - 1)
+        known = np.flatnonzero(distinct[at] == own)
+        # Encode each (record, item) pair as one integer.
+        pairs = records[known] * len(distinct) + at[known]
+        chosen_pairs = owners * len(distinct) + numbers
+        marked[known[np.isin(pairs, chosen_pairs)]] = True
+        strange[owners[~np.isin(chosen_pairs, pairs)]] = True
+        return marked, strange
+
+    def _identities(self, column: Column) -> U64:
+        """Hash values so that equal IDs match regardless of their data type."""
+        return column_fids(np.uint64(0), identifiers(column)[0], self.missing)
+
+
+def _reject(rejections: dict[int, Rejection], bad: Bool, column: str, problem: str) -> None:
+    """Reject the records in `bad`, keeping the first reason recorded for each."""
+    for row in np.flatnonzero(bad).tolist():
+        rejections.setdefault(row, Rejection(_SUBJECT, column, problem))
+
+
+def _decoded(column: Column) -> tuple[Column, Bool]:
+    """Decode string or binary values as UTF-8, and return them with a mask of the failures (set to null)."""
+    failed = None
+    if pt.is_string(column.type) or pt.is_binary(column.type):
+        column, failed = texts(column)
+    return column, np.zeros(len(column), np.bool_) if failed is None else failed
+
+
+def _taken(found: _Values, records: I64, places: I64) -> Column:
+    absent = found.lengths[records] == 0
+    index: Any = pa.array(found.starts[records] + places, mask=absent)
+    taken: Column = found.values.take(index)
+    return taken
+
+
+def _repeated(column: Column, records: I64) -> Column:
+    """Repeat a record column for each example. Strings are dictionary-encoded, so each is hashed once."""
+    index: Any = pa.array(records.astype(np.int32))
+    column = plain(column)
+    if pt.is_string(column.type):
+        return pa.DictionaryArray.from_arrays(index, column)
+    repeated: Column = column.take(index)
+    return repeated
+
+
+def _parted(column: Column, mark: str) -> tuple[Column, Column]:
+    """Split strings at the last `mark` into (item, label). Both are null if the mark is absent."""
+    found: Any = pc.extract_regex(
+        texts(column)[0], f"(?s)^(?P<item>.*){re.escape(mark)}(?P<label>.*?)$"
+    )
+    return pc.struct_field(found, "item"), pc.struct_field(found, "label")

@@ -1,0 +1,72 @@
+"""When the label of a logged example became known (ADR 0096)."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import TYPE_CHECKING
+
+import numpy as np
+
+from trilith.model.columns.missing import USUAL_MISSING, MissingTexts
+from trilith.model.columns.values import shown
+from trilith.model.columns.zones import zone_named
+from trilith.model.features.rows import MISSING, InputRows
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable
+
+    import pyarrow as pa
+
+    from trilith.base.arrays import I64
+    from trilith.model.assembly.event_time import EventTimeSpec
+
+_MISSING = "label.known_at is missing"
+_UNREADABLE = "label.known_at is not a time in the format of event_time"
+_TOO_EARLY = "label.known_at is before the event time"
+_ROUNDED_TO_US = (1_000_000, 60_000_000, 86_400_000_000)
+
+
+@dataclass(frozen=True, slots=True)
+class LabelDelay:
+    """The column with each label's arrival time, a fixed delay, or both.
+
+    With both, every label waits at least for the delay, as it does for the joiner's window. Positives that were
+    trained on sooner than the negatives of their time would bias the model.
+    """
+
+    delay_us: int | None = None
+    known_at: EventTimeSpec | None = None
+    missing: MissingTexts = USUAL_MISSING
+
+    @property
+    def columns(self) -> tuple[str, ...]:
+        return () if self.known_at is None else (self.known_at.column,)
+
+    def arrivals(self, columns: pa.RecordBatch, event_ts_us: I64) -> tuple[I64, dict[int, str]]:
+        """Return each label's arrival time in microseconds, and the reasons for rejecting rows, by row."""
+        after_delay = event_ts_us + (self.delay_us or 0)
+        if self.known_at is None or not columns.num_rows:
+            return after_delay, {}
+        rows, name = InputRows(columns, event_ts_us, self.missing), self.known_at.column
+        known_us = self.known_at.extract(rows)
+        if self.missing != USUAL_MISSING:  # a marker such as 0 is also a valid time
+            is_missing = rows.numbers("label", name).missing
+            rows.reject(is_missing, "label", name, MISSING)
+            known_us = np.where(is_missing, 0, known_us)
+        # A time that was rounded down to the second, minute or day of its event means the end of that period.
+        for unit in _ROUNDED_TO_US if (known_us < event_ts_us).any() else ():
+            starts = [(known_us // unit + step) * unit for step in (0, 1)]
+            if self.known_at.zone is not None and unit == _ROUNDED_TO_US[-1]:
+                starts = [*map(zone_named(self.known_at.zone).times_us, starts)]
+            is_within = (known_us < event_ts_us) & (event_ts_us < known_us + unit)
+            known_us = known_us + unit * (is_within & np.equal(starts, known_us).any(axis=0))
+        reasons = dict.fromkeys(np.flatnonzero(known_us < event_ts_us).tolist(), _TOO_EARLY)
+        for row, rejection in rows.rejections.items():
+            reasons[row] = _MISSING if rejection.is_missing else _UNREADABLE
+            if rejection.is_missing and self.delay_us is not None:
+                del reasons[row]
+        return np.maximum(known_us, after_delay), reasons
+
+    def values(self, columns: pa.RecordBatch, rows: Iterable[int]) -> dict[int, str]:
+        """Return the arrival times of rejected rows, formatted for display."""
+        return {row: shown(columns[self.columns[0]][row]) for row in rows}

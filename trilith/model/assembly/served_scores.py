@@ -1,0 +1,67 @@
+"""Read the predictions that were served from the examples of a closed loop."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import TYPE_CHECKING
+
+import numpy as np
+
+from trilith.model.columns.arrow import dictionary, plain
+from trilith.model.columns.numbers import numbers_of
+from trilith.model.columns.values import texts
+from trilith.ps.stream import stage_of
+
+if TYPE_CHECKING:
+    import pyarrow as pa
+
+    from trilith.base.arrays import F32
+    from trilith.ps.stream import Spans
+
+
+@dataclass(frozen=True, slots=True)
+class ServedScores:
+    """The columns in which an impression logs its first label's prediction and the model that made it.
+
+    model: The name of this job's model. Scores of other models are ignored.
+    of_numbers: Whether the first label is a number. Otherwise, a score must be a probability.
+    assumed: Columns with the value that all served predictions assume, such as position 0. A score does not
+        predict an impression that has another value.
+    """
+
+    score_column: str
+    model_column: str
+    model: str
+    of_numbers: bool = False
+    assumed: tuple[tuple[str, float], ...] = ()
+
+    @property
+    def columns(self) -> tuple[str, str]:
+        return self.score_column, self.model_column
+
+    def extract(self, columns: pa.RecordBatch, labels: F32, spans: Spans) -> F32:
+        """Return this model's logged predictions, shaped like `labels`, with NaN if there is none."""
+        served = np.full(labels.shape, np.nan, np.float32)
+        stage = stage_of(spans[0].partition) if spans else None
+        # Historical data does not come from the joiner, so its columns may mean anything.
+        if self.score_column in columns.schema.names and (stage is None or stage[0] == "live"):
+            (served if served.ndim == 1 else served[:, 0])[:] = self._scores(columns)
+        return served
+
+    def _scores(self, columns: pa.RecordBatch) -> F32:
+        with np.errstate(over="ignore"):
+            scores = numbers_of(plain(columns.column(self.score_column))).values.astype(np.float32)
+        is_valid = np.isfinite(scores) if self.of_numbers else (scores >= 0) & (scores <= 1)
+        names, codes = np.array([""], object), np.zeros(len(scores), np.int64)
+        if self.model_column in columns.schema.names:
+            found = texts(plain(columns.column(self.model_column)))[0]
+            distinct, codes = dictionary(found.fill_null(""))
+            names = distinct.to_numpy(zero_copy_only=False)
+        is_own, is_unnamed = (names == self.model)[codes], (names == "")[codes]
+        # A client may log no model name. If its scores are on another scale, they are not this model's.
+        if (is_valid | np.isnan(scores))[is_unnamed].all():
+            is_own |= is_unnamed
+        for name, value in self.assumed:
+            if name in columns.schema.names:
+                is_own &= numbers_of(plain(columns.column(name))).values == value
+        return np.where(is_own & is_valid, scores, np.float32(np.nan))

@@ -1,0 +1,237 @@
+"""Columns computed by user-defined functions, identically in training and serving.
+
+A function receives whole columns and must depend on nothing else, to avoid training-serving skew.
+"""
+
+from __future__ import annotations
+
+import importlib
+import math
+import sys
+from contextlib import suppress
+from dataclasses import dataclass
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Literal
+
+import numpy as np
+import pyarrow as pa
+
+from trilith.base.collector import collect_at_exit
+from trilith.model.columns.missing import USUAL_MISSING
+from trilith.model.columns.plain_values import number_lists, numbers_given, text_lists, texts_given
+from trilith.model.columns.values import unified
+from trilith.model.errors import FeatureError
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Mapping, Sequence
+
+    from trilith.base.arrays import Bool
+    from trilith.model.columns.arrow import Column
+    from trilith.model.columns.missing import MissingTexts
+
+# The number of rows computed twice to check that a function is deterministic.
+_REQUESTED_TWICE = 256
+# The subject reported when a row is rejected because a function raised.
+SUBJECT = "computed"
+
+# How a function receives a column. number: float64[n], NaN if missing. text: a list of n strings, None if
+# missing. Both give lists of lists for a list column; numbers and texts do so for any column.
+Kind = Literal["number", "text", "numbers", "texts"]
+
+
+@dataclass(frozen=True, slots=True)
+class ComputedColumn:
+    """A column computed by a user-defined function. It hides any input column with the same name.
+
+    `of` maps the input columns, in argument order, to their types. `function` returns one result per row.
+    """
+
+    name: str
+    function: Callable[..., Any]
+    of: Mapping[str, Kind]
+
+    @property
+    def failures(self) -> str:
+        """The name of the extra column that holds each row's error if the function fails on any row."""
+        return f"function of {self.name}"
+
+    def failed(self, columns: pa.RecordBatch) -> Mapping[str, Bool]:
+        """Return a bool[n] mask of the rows on which the function failed, for each exception type."""
+        if self.failures not in columns.schema.names:
+            return {}
+        reported = columns.column(self.failures).to_pylist()
+        raised = np.array([text and text.partition(":")[0] for text in reported], object)
+        return {kind: raised == kind for kind in sorted(set(raised.tolist()) - {None})}
+
+    def compute(
+        self, columns: Mapping[str, Column], size: int, missing: MissingTexts
+    ) -> tuple[Column, Column | None]:
+        """Compute `size` rows, and return the column and a column of errors (None if no row failed).
+
+        An input column with a single value is broadcast to all rows.
+        Raises FeatureError if the function returns the wrong number of values.
+        """
+        given = [_given(columns[name], kind, size, missing) for name, kind in self.of.items()]
+        parts: list[Column] = []
+        failures: list[str | None] = []
+        self._compute(given, size, parts, failures)
+        column: Any = pa.concat_arrays(unified(parts)) if len(parts) > 1 else parts[0]
+        return column, pa.array(failures, pa.string()) if any(failures) else None
+
+    def _compute(
+        self, given: Sequence[Any], size: int, parts: list[Column], failures: list[str | None]
+    ) -> None:
+        """Append the values of `size` rows to `parts`, bisecting the rows if the function raises."""
+        try:
+            found = self.function(*given)
+            column: Any = found if isinstance(found, pa.Array) else pa.array(found)
+        except Exception as error:  # noqa: BLE001  # any error in user code is reported per row
+            if size > 1:
+                half = size // 2
+                self._compute([one[:half] for one in given], half, parts, failures)
+                self._compute([one[half:] for one in given], size - half, parts, failures)
+                return
+            column = pa.nulls(size)
+            failures.append(f"{type(error).__name__}: {error}")
+        else:
+            failures += [None] * size
+        if len(column) != size:
+            raise FeatureError(
+                self.name,
+                f"the function returned {len(column)} values for {size} rows; return one value per "
+                "row",
+            )
+        parts.append(column)
+
+
+def with_computed(
+    computed: Sequence[ComputedColumn],
+    each: pa.RecordBatch,
+    shared: pa.RecordBatch | None = None,
+    missing: MissingTexts = USUAL_MISSING,
+) -> tuple[pa.RecordBatch, pa.RecordBatch | None]:
+    """Add the computed columns to the per-row columns `each` and the one-row columns `shared`.
+
+    A column that needs only shared inputs is computed once. Raises FeatureError if an input is missing.
+    """
+    for one in computed:
+        of_all = [] if shared is None else shared.schema.names
+        absent = [name for name in one.of if name not in of_all and name not in each.schema.names]
+        if absent:
+            raise FeatureError(one.name, f"column {absent[0]!r} is missing")
+        if shared is not None and all(name in of_all for name in one.of):
+            found = one.compute({name: shared.column(name) for name in one.of}, 1, missing)
+            shared = _replaced(shared, one, *found)
+            continue
+        columns: dict[str, Any] = {}
+        for name in one.of:
+            if name in each.schema.names:
+                columns[name] = each.column(name)
+            elif shared is not None:
+                columns[name] = shared.column(name)
+        each = _replaced(each, one, *one.compute(columns, each.num_rows, missing))
+    return each, shared
+
+
+def nondeterministic_columns(
+    computed: Sequence[ComputedColumn],
+    columns: pa.RecordBatch,
+    missing: MissingTexts = USUAL_MISSING,
+) -> list[str]:
+    """Return the computed columns whose functions give different values when called twice on the same rows.
+
+    Such a function is stateful, random or reads a clock. Errors are ignored here and reported elsewhere.
+    """
+    found: list[str] = []
+    rows = columns.slice(0, _REQUESTED_TWICE)
+    for one in computed:
+        if not rows.num_rows or any(name not in rows.schema.names for name in one.of):
+            continue
+        given = {name: rows.column(name) for name in one.of}
+        with suppress(FeatureError):
+            first = one.compute(given, rows.num_rows, missing)
+            again = one.compute(given, rows.num_rows, missing)
+            if not _are_same(first[0].to_pylist(), again[0].to_pylist()):
+                found.append(one.name)
+            rows = _replaced(rows, one, *first)
+    return found
+
+
+def nondeterminism_warning(name: str) -> str:
+    """Return the warning for a computed column whose function is not deterministic."""
+    return (
+        f"computed.{name}: the function returned different values for the same rows, so serving would "
+        "see different inputs than training. Remove any state, randomness or clock reads. To count IDs "
+        "consistently in training and serving, use `statistics: auto`"
+    )
+
+
+def _are_same(one: Any, other: Any) -> bool:
+    """Return whether two values are equal up to rounding, treating NaN as equal to NaN."""
+    if isinstance(one, list) and isinstance(other, list):
+        return len(one) == len(other) and all(map(_are_same, one, other))
+    if isinstance(one, float) and isinstance(other, float):
+        return math.isclose(one, other, rel_tol=1e-6) or (one != one and other != other)
+    return bool(one == other)
+
+
+def imported(path: str, folder: Path) -> Callable[..., Any]:
+    """Import the function "module:name", also searching the job file's directory.
+
+    Raises FeatureError if there is no such function.
+    """
+    module, colon, name = path.partition(":")
+    if not (module and colon and name):
+        raise FeatureError(path, "not a valid function reference; write MODULE:NAME")
+    collect_at_exit()
+    sys.path.insert(0, str(folder))
+    try:
+        found: Any = importlib.import_module(module)
+        for part in name.split("."):
+            found = getattr(found, part)
+    except (ImportError, AttributeError) as error:
+        raise FeatureError(path, f"cannot be imported: {error}") from error
+    finally:
+        sys.path.remove(str(folder))
+    if not callable(found):
+        raise FeatureError(path, "the imported object is not callable")
+    function: Callable[..., Any] = found
+    return function
+
+
+def other_source(path: str, folder: Path) -> Path | None:
+    """Return the path of the imported module if its source differs from the copy in `folder`, else None."""
+    module = path.partition(":")[0]
+    own, known = (
+        folder / f"{module.replace('.', '/')}.py",
+        getattr(sys.modules.get(module), "__file__", None),
+    )
+    if known is None or not own.is_file() or not Path(known).is_file():
+        return None
+    return None if own.read_bytes() == Path(known).read_bytes() else Path(known)
+
+
+def _given(column: Column, kind: Kind, size: int, missing: MissingTexts) -> Any:
+    """Convert an Arrow column to the argument of a user function, repeating a single value `size` times."""
+    repeated = size if len(column) == 1 else 1
+    match kind:
+        case "text":
+            return texts_given(column) * repeated
+        case "texts":
+            return text_lists(column) * repeated
+        case "numbers":
+            return number_lists(column, missing) * repeated
+    values = numbers_given(column, missing)
+    if isinstance(values, list):
+        return values * repeated
+    return np.repeat(values, repeated) if repeated > 1 else values
+
+
+def _replaced(
+    batch: pa.RecordBatch, one: ComputedColumn, column: Column, failures: Column | None
+) -> pa.RecordBatch:
+    columns = dict(zip(batch.schema.names, batch.columns, strict=True))
+    columns[one.name] = column
+    if failures is not None:
+        columns[one.failures] = failures
+    return pa.RecordBatch.from_pydict(columns)

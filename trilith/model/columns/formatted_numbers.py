@@ -1,0 +1,84 @@
+"""Parse human-formatted numbers: currencies, percentages, thousands separators and non-ASCII digits.
+
+Only unambiguous forms are parsed. "1,234" could mean 1234 or 1.234, and "(5)" could mean -5.
+"""
+
+from __future__ import annotations
+
+import re
+import unicodedata
+from typing import TYPE_CHECKING
+
+import numpy as np
+
+from trilith.model.columns.values import python_value
+
+if TYPE_CHECKING:
+    from trilith.base.arrays import F64, Bool
+    from trilith.model.columns.arrow import Column
+
+# The Unicode minus sign, and the Arabic decimal and thousands separators.
+_SIGNS = str.maketrans({"\u2212": "-", "\u066b": ".", "\u066c": ","})
+_CURRENCIES = "$€£¥₹₩₽₺₴₪₫฿"
+# No two parts of a pattern can match the same digit, which prevents quadratic backtracking.
+_PLAIN = re.compile(r"[+-]?(?:\d+(?:\.\d*)?|\.\d+)(?:[eE][+-]?\d+)?")
+_OTHER_DIGITS = re.compile(r"[^\D0-9]")
+# If both separators occur, the last one is the decimal separator.
+_DOT_LAST = re.compile(r"[+-]?[1-9]\d{0,2}(?:,\d{2,3})*,\d{3}\.\d*")
+_COMMA_LAST = re.compile(r"[+-]?[1-9]\d{0,2}(?:\.\d{3})+,\d*")
+# Ambiguous numbers, such as 1,234 or 12 345 or (5).
+_DOUBTFUL = re.compile(r"\(?[+-]?\d+(?:[,' _\u00a0\u202f]\d+)*(?:\.\d*)?[-)]?")
+
+
+def numbers_written(column: Column) -> F64:
+    """Parse a string column of formatted numbers as float64[n], with NaN for invalid or ambiguous ones."""
+    texts = column.to_pylist()
+    read = {text: number_written(text) for text in set(texts) if text}
+    return np.array([read.get(text) for text in texts], np.float64)
+
+
+def ambiguous_numbers(column: Column, among: Bool) -> Bool:
+    """Return a mask of the rows in `among` (bool[n]) that hold an ambiguous number."""
+    found = np.zeros(len(among), np.bool_)
+    for row in np.flatnonzero(among).tolist():
+        text = python_value(column[row])
+        found[row] = isinstance(text, str) and is_ambiguous_number(text)
+    return found
+
+
+def number_written(text: str) -> float | None:
+    """Parse a formatted number, or return None if it is invalid or ambiguous."""
+    plain = _in_ascii(text)
+    share = plain.endswith("%")
+    sign = plain[:1] if plain[:1] in ("-", "+") else ""
+    bare = plain[len(sign) :].removesuffix("%").strip()
+    if not share and bare[:1] and bare[0] in _CURRENCIES:
+        bare = bare[1:].strip()
+    elif not share and bare[-1:] and bare[-1] in _CURRENCIES:
+        bare = bare[:-1].strip()
+    if sign and bare[:1] in ("-", "+"):
+        return None
+    digits = sign + bare
+    if _DOT_LAST.fullmatch(digits):
+        digits = digits.replace(",", "")
+    elif _COMMA_LAST.fullmatch(digits):
+        digits = digits.replace(".", "").replace(",", ".")
+    elif not _PLAIN.fullmatch(digits):
+        return None
+    if share and "e" not in digits.lower():
+        return float(f"{digits}e-2")  # 12.3 / 100 is not 0.123
+    return float(digits) / 100 if share else float(digits)
+
+
+def is_ambiguous_number(text: str) -> bool:
+    """Return whether a string that number_written() rejected looks like an ambiguous number."""
+    plain = _in_ascii(text).strip("%" + _CURRENCIES).strip()
+    return _DOUBTFUL.fullmatch(plain) is not None
+
+
+def _in_ascii(text: str) -> str:
+    """Convert decimal digits of any script to ASCII. Superscripts and fractions are unchanged."""
+    bare = text.strip().translate(_SIGNS)
+    if bare.isascii():
+        return bare
+    return _OTHER_DIGITS.sub(lambda digit: str(unicodedata.decimal(digit[0])), bare)

@@ -1,0 +1,230 @@
+"""Parse strings that hold several values, either delimited or written as a bracketed list.
+
+Unambiguous lists need no configuration: brackets around quoted values or numbers, as Python, NumPy and JSON
+write them. Unquoted lists (PostgreSQL's `{light,sale}`, Java's `[light, sale]`, Go's `[light sale]`) are
+parsed only if the configured separator is their comma or whitespace.
+"""
+
+from __future__ import annotations
+
+import ast
+import json
+import re
+from datetime import UTC, datetime
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+import numpy as np
+import pyarrow as pa
+import pyarrow.compute as pc
+
+from trilith.model.columns.arrow import Lists, lists_of, text_buffers
+from trilith.model.columns.canonical import text_of
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from trilith.base.arrays import Bool
+    from trilith.model.columns.arrow import Column
+
+NO_LIST = "is a list that was cut short, or an object"
+
+_BLANKS = (b" ", b"\t", b"\n", b"\r", b"\xa0")
+_BRACKETS = (b"[", b"{", b"(")
+_CLOSING = {"[": "]", "{": "}", "(": ")"}
+# The possible start of a list: a bracket, or a NumPy or Python wrapper such as array(.
+_PERHAPS = r"^\s*(array\(|set\(|frozenset\(|deque\(|[\[{(])"
+_AROUND = re.compile(
+    r"(?:array|set|frozenset|deque)\((.*?)(?:,\s*(?:dtype|maxlen)=[^)\]]*)?\)", re.DOTALL
+)
+_QUOTED = r'"(?:[^"\\]|\\.)*"|' + r"'(?:[^'\\]|\\.)*'"
+_BARE = r"[+-]?(?:\d+(?:\.\d*)?|\.\d+)(?:[eE][+-]?\d+)?|None|null|NULL|nan|NaN|NaT|<NA>|[Tt]rue|[Ff]alse|\.\.\."
+# One value, optionally wrapped in its type: np.str_('light'), UUID('…'), datetime.date(2024, 1, 3).
+_ITEM = re.compile(
+    rf"(?:[bu]?(?P<quoted>{_QUOTED})|(?P<bare>{_BARE})|datetime\.date(?:time)?\((?P<date>[\d, ]+)\)"
+    rf"|[A-Za-z_][\w.]*\((?:(?P<quoted_within>{_QUOTED})|(?P<bare_within>{_BARE}))\))(?:\s*,\s*|\s+|$)",
+    re.DOTALL,
+)
+_UNQUOTED = re.compile(r'\s*(?:("(?:[^"\\]|\\.)*")|([^,"\[\]{}]*))\s*(?:,|$)', re.DOTALL)
+# A map, as JSON and Python write it.
+_OBJECT = re.compile(rf"(?:{_QUOTED})\s*:|[^\s,:]+:\s", re.DOTALL)
+_NULL = re.compile(r"\b(?:null|nan)\b")
+_CUT = "..."
+_MISSING = frozenset({"None", "null", "NULL", "nan", "NaN", "NaT", "<NA>"})
+
+
+class Parts(NamedTuple):
+    """The values parsed from n strings, and a bool[n] mask of the malformed lists (None if there are none)."""
+
+    lists: Lists
+    broken: Bool | None = None
+
+
+def parts_of(column: Column, separator: str | None, *, in_lists: bool = False) -> Parts | None:
+    """Split each string of a column into its values, or return None if every string is a single value.
+
+    separator: The delimiter, if any. Whitespace around split values is removed, and null is an empty list.
+    in_lists: The strings are list elements themselves, so a malformed bracketed list counts as one value.
+    """
+    found = lists_in(column, separator, in_lists=in_lists)
+    if found is None:
+        return None if separator is None else Parts(_split(column, separator))
+    if separator is None:
+        return found
+    parts = _split(found.lists.values, separator)
+    return Parts(Lists(parts.offsets[found.lists.offsets], parts.values), found.broken)
+
+
+def lists_in(column: Column, separator: str | None, *, in_lists: bool = False) -> Parts | None:
+    """Parse strings such as "['a', 'b']" into lists. Return None if no string looks like a list."""
+    data = _bytes_of(column)
+    if not any(sign in data for sign in _BRACKETS):
+        return None
+    found: Any = pc.call_function(
+        "match_substring_regex", [column], pc.MatchSubstringOptions(_PERHAPS)
+    )
+    perhaps: Bool = found.fill_null(False).to_numpy(zero_copy_only=False)
+    if not perhaps.any():
+        return None
+    return _with_lists(column, separator, perhaps, in_lists=in_lists)
+
+
+def _bytes_of(column: Column) -> bytes:
+    if not len(column):
+        return b""
+    starts, text = text_buffers(column)
+    return text[starts[0] : starts[-1]].tobytes()
+
+
+def _split(column: Column, separator: str) -> Lists:
+    parts = lists_of(pc.split_pattern(column, separator))
+    data = _bytes_of(column)
+    if not any(sign in data for sign in _BLANKS):
+        return parts
+    trimmed: Column = pc.call_function("utf8_trim_whitespace", [parts.values])
+    return Lists(parts.offsets, trimmed)
+
+
+def _with_lists(column: Column, separator: str | None, perhaps: Bool, *, in_lists: bool) -> Parts:
+    """Parse the strings flagged in `perhaps` as lists, each distinct string only once."""
+    broken = np.zeros(len(column), np.bool_)
+    known: dict[str, Sequence[str | None] | None] = {}
+    texts: list[Any] = column.to_pylist()
+    flat: list[str | None] = []
+    lengths = np.ones(len(texts), np.int64)
+    for row, text in enumerate(texts):
+        if text is None:
+            lengths[row] = 0
+            continue
+        if not perhaps[row]:
+            flat.append(text)
+            continue
+        if text not in known:
+            read = listed(text, separator)
+            known[text] = (text,) if read is None and in_lists else read
+        values = known[text]
+        broken[row] = values is None
+        flat += values or ()
+        lengths[row] = len(values or ())
+    lists = Lists(np.append(0, np.cumsum(lengths)), pa.array(flat, pa.string()))
+    return Parts(lists, broken if broken.any() else None)
+
+
+def listed(text: str, separator: str | None) -> Sequence[str | None] | None:
+    """Parse a bracketed list. Return (text,) if it is not a list, or None if it is a malformed list."""
+    bare = text.strip()
+    while around := _AROUND.fullmatch(bare):
+        bare = around[1].strip()
+    if not bare:  # set()
+        return ()
+    inside = bare[1:-1].strip()
+    begins_quoted = bare[1:].lstrip()[:1] in ("'", '"')
+    if bare[0] not in _CLOSING or len(bare) == 1 or bare[-1] != _CLOSING[bare[0]]:
+        return None if begins_quoted and bare[0] in _CLOSING else (text,)
+    if not inside:
+        return ()
+    if bare[0] == "{" and _OBJECT.match(inside):
+        return (text,) if separator is None else None
+    if inside[0] in _CLOSING:
+        return _nested(bare) or (text,)
+    values = _quoted(inside)
+    if values is not None:
+        is_plain = bare[0] == "(" and len(values) == 1 and not begins_quoted
+        return (text,) if is_plain else None if _CUT in values else values
+    splits = separator is not None and separator.strip() in ("", ",")
+    if bare[0] == "{" and '"' in inside:  # PostgreSQL quotes only what needs it
+        return _unquoted(inside, ",")
+    if begins_quoted:
+        return None
+    if splits and bare[0] != "(":
+        return _unquoted(inside, "," if bare[0] == "{" else separator or ",") or (text,)
+    return (text,)
+
+
+def _nested(text: str) -> list[str | None] | None:
+    """Flatten nested lists into their values. Return None if the text is anything else."""
+    try:
+        found: Any = ast.literal_eval(_NULL.sub("None", text))
+    except (ValueError, SyntaxError, RecursionError, MemoryError):
+        return None
+    values: list[str | None] = []
+    inner = list(found)
+    while inner:
+        one = inner.pop(0)
+        if isinstance(one, list | tuple | set):
+            inner = [*one, *inner]
+        elif isinstance(one, dict):
+            return None
+        else:
+            values.append(text_of(one))
+    return values
+
+
+def _quoted(inside: str) -> list[str | None] | None:
+    """Parse list contents made of quoted strings, numbers and null words. Return None otherwise."""
+    found: list[str | None] = []
+    at = 0
+    while at < len(inside):
+        match = _ITEM.match(inside, at)
+        if match is None:
+            return None
+        quoted = match["quoted"] or match["quoted_within"]
+        plain = match["bare"] or match["bare_within"]
+        if quoted is not None:
+            found.append(_without_quotes(quoted))
+        elif plain is not None:
+            is_point = plain[-1] == "." and plain != _CUT  # NumPy writes 1.0 as "1."
+            found.append(None if plain in _MISSING else plain[:-1] if is_point else plain)
+        else:
+            numbers = [int(number) for number in match["date"].split(",")]
+            found.append(text_of(datetime(*numbers, tzinfo=UTC)))  # type: ignore[misc, arg-type]
+        at = match.end()
+    return found
+
+
+def _unquoted(inside: str, separator: str) -> list[str | None] | None:
+    """Parse list contents whose values are quoted only if necessary. Return None if they are malformed."""
+    if not separator.strip():
+        words = [word.strip(",") for word in inside.split()]
+        return None if re.search(r"[\[\]{}]", inside) else [*words]
+    found: list[str | None] = []
+    at = 0
+    while at < len(inside):
+        match = _UNQUOTED.match(inside, at)
+        if match is None:
+            return None
+        plain = (match[2] or "").strip()
+        found.append(_without_quotes(match[1]) if match[1] is not None else plain)
+        at = match.end()
+    return found
+
+
+def _without_quotes(quoted: str) -> str:
+    """Remove the quotes from a string and decode its JSON or Python escapes."""
+    if "\\" not in quoted:
+        return quoted[1:-1]
+    for read in (json.loads, ast.literal_eval):
+        try:
+            return str(read(quoted))
+        except (ValueError, SyntaxError):
+            continue
+    return re.sub(r"\\(.)", r"\1", quoted[1:-1])

@@ -1,0 +1,94 @@
+"""Convert columns to Python and NumPy values for user functions, identically for all formats and requests."""
+
+from __future__ import annotations
+
+import json
+from itertools import pairwise
+from typing import TYPE_CHECKING, Any
+
+import numpy as np
+import pyarrow as pa
+import pyarrow.types as pt
+
+from trilith.model.columns.arrow import is_list, lists_of, nulls, plain, take
+from trilith.model.columns.canonical import text_of
+from trilith.model.columns.numbers import numbers_of
+from trilith.model.columns.times import ISO, LIMIT_US, times_of
+from trilith.model.columns.values import texts
+
+if TYPE_CHECKING:
+    from trilith.base.arrays import F64
+    from trilith.model.columns.arrow import Column
+    from trilith.model.columns.missing import MissingTexts
+
+_US = 1e6
+_SECONDS_OF_DAY = 86_400
+
+
+def texts_given(column: Column) -> list[Any]:
+    """Return a column's canonical strings, with None for null, JSON for objects and a list for list rows."""
+    column = plain(column)
+    if is_list(column.type):
+        absent = nulls(column).tolist()
+        return [
+            None if gone else values
+            for gone, values in zip(absent, text_lists(column), strict=True)
+        ]
+    if pt.is_struct(column.type) or pt.is_map(column.type):
+        return [None if value is None else _json(value) for value in column.to_pylist()]
+    found: list[Any] = texts(column)[0].to_pylist()
+    return found
+
+
+def text_lists(column: Column) -> list[list[Any]]:
+    """Return a list of strings for each row, which is empty for a null row."""
+    lists = lists_of(column)
+    values, ends = texts_given(lists.values), lists.offsets.tolist()
+    return [values[begin:end] for begin, end in pairwise(ends)]
+
+
+def numbers_given(column: Column, missing: MissingTexts) -> Any:
+    """Return a column as float64[n] with NaN for null, or as a list of such arrays for a list column.
+
+    Dates and timestamps become seconds since 1970, times of day seconds since midnight, and durations
+    seconds.
+    """
+    column = plain(column)
+    kind: Any = column.type
+    if is_list(kind):
+        return number_lists(column, missing)
+    if pt.is_temporal(kind):
+        return _seconds(column)
+    numbers = numbers_of(column, missing)
+    if numbers.unreadable is None or not pt.is_string(kind):
+        return numbers.values
+    # Requests send times as strings.
+    rows = np.flatnonzero(numbers.unreadable)
+    times = times_of(take(column, rows), ISO)
+    values = numbers.values.copy()
+    values[rows] = np.where((times >= 0) & (times < LIMIT_US), times / _US, np.nan)
+    return values
+
+
+def number_lists(column: Column, missing: MissingTexts) -> list[F64]:
+    """Return an array of numbers for each row, whether the row is a list or a scalar."""
+    lists = lists_of(column)
+    values = numbers_given(lists.values, missing)
+    return [values[a:b] for a, b in zip(lists.offsets, lists.offsets[1:], strict=False)]
+
+
+def _seconds(column: Any) -> F64:
+    kind = column.type
+    if pt.is_date(kind):
+        days = column.cast(pa.date32()).cast(pa.int32()).cast(pa.float64())
+        return np.asarray(days.to_numpy(zero_copy_only=False) * _SECONDS_OF_DAY)
+    per_s = {"s": 1, "ms": 1e3, "us": 1e6, "ns": 1e9}[kind.unit]
+    wide = pa.int32() if pt.is_time32(kind) else pa.int64()
+    counts = column.cast(wide).cast(pa.float64(), safe=False)
+    return np.asarray(counts.to_numpy(zero_copy_only=False) / per_s)
+
+
+def _json(value: Any) -> str:
+    return json.dumps(
+        dict(value) if isinstance(value, list) else value, default=text_of, ensure_ascii=False
+    )

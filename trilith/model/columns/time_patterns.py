@@ -1,0 +1,246 @@
+"""Parse string columns with a strptime pattern. Directives behave as in Python or are rejected."""
+
+from __future__ import annotations
+
+import re
+from datetime import UTC, datetime
+from functools import cache
+from types import MappingProxyType
+from typing import TYPE_CHECKING, Any
+
+import numpy as np
+import pyarrow as pa
+import pyarrow.compute as pc
+
+from trilith.base.units import timestamp_us
+from trilith.model.columns.arrow import filled_words, nulls, take
+from trilith.model.columns.zone_names import ZONE_NAME, zone_in_text
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator, Mapping, Sequence
+
+    from trilith.base.arrays import I64, Bool
+    from trilith.model.columns.arrow import Column
+    from trilith.model.columns.zones import Zone
+
+# Sentinels for an invalid time and for an ambiguous time zone name.
+UNREADABLE, UNKNOWN_ZONE = -1, -2
+_TOKEN = re.compile(r"%([-_0^#EO]*)(.?)|([^%]+)", re.DOTALL)
+# Compound directives (in the C locale) and aliases.
+_MEANS: Mapping[str, str] = MappingProxyType(
+    {
+        "c": "%a %b %d %H:%M:%S %Y",
+        "r": "%I:%M:%S %p",
+        "F": "%Y-%m-%d",
+        "R": "%H:%M",
+        **dict.fromkeys("Dx", "%m/%d/%y"),
+        **dict.fromkeys("TX", "%H:%M:%S"),
+        "e": "%d",
+        "h": "%b",
+        "k": "%H",
+        "l": "%I",
+        "P": "%p",
+        "n": " ",
+        "t": " ",
+    }
+)
+_DIGITS: Mapping[str, int] = MappingProxyType(
+    {**dict.fromkeys("dmyHMSIC", 2), "Y": 4, "j": 3, "w": 1, "u": 1}
+)
+_FORMS: Mapping[str, str] = MappingProxyType(
+    {
+        **{name: rf"\s*\d{{1,{most}}}" for name, most in _DIGITS.items()},
+        **dict.fromkeys("aAbB", r"\pL+\.?"),
+        "f": r"\d{1,9}",
+        "p": r"[ap]\.?m\.?",
+        "z": r"(?:z|[+-]\d\d:?(?:\d\d)?)",
+        "Z": ZONE_NAME,
+    }
+)
+_OF_WEEKS = frozenset("GVUW")
+# Directives that Arrow parses correctly, except for days that do not exist in the month.
+_OF_ARROW = frozenset("aAbBdHIMmpSYyz%")
+_MONTHS = "january february march april may june july august september october november december"
+_MONTH_NAMES = {
+    name: number
+    for number, month in enumerate(_MONTHS.split(), start=1)
+    for name in (month, month[:3], month[:4])
+}
+_EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
+_SECOND_US, _DAY_US = 1_000_000, 86_400_000_000
+# Arrow turns February 30 into March 2. With a UTC offset, the result can be as late as the 4th.
+_FIRST_DAYS = 4
+
+
+class TimePattern:
+    """A compiled strptime pattern that parses string columns. Thread-safe."""
+
+    def __init__(self, pattern: str) -> None:
+        """Compile a strptime pattern. Raises ValueError if it is invalid or lacks a year."""
+        self._tokens = list(_tokens(pattern))
+        if self._tokens[-1:] == [("", "Z")]:
+            self._tokens[-1] = ("z", "")
+        letters = [letter for letter, _ in self._tokens if letter and letter != "%"]
+        self._check(pattern, letters)
+        self._letters = frozenset(letters)
+        self._plain = "".join(f"%{letter}" if letter else text for letter, text in self._tokens)
+        form = "".join(_form(letter, text) for letter, text in self._tokens)
+        self._form = rf"(?i)^\s*{form}\s*$"
+        # An all-digit pattern may arrive as a number that has lost its leading zeros.
+        is_number = all(letter in _DIGITS for letter, _ in self._tokens)
+        self._width = sum(_DIGITS[letter] for letter in letters) if is_number else 0
+
+    def read(self, texts: Column, zone: Zone | None = None) -> I64:
+        """Parse strings into microseconds since 1970 (int64[n]), or UNREADABLE or UNKNOWN_ZONE on failure.
+
+        zone: Applies to strings without a zone and resolves ambiguous zone names. The default is UTC.
+        """
+        if self._width:
+            texts = pc.utf8_lpad(texts, self._width, "0")
+        if self._letters & _OF_WEEKS:
+            return self._localized(_each(texts, self._by_python), zone)
+        if not self._letters <= _OF_ARROW:
+            return self._by_fields(texts, zone)
+        read: Any = pc.strptime(texts, format=self._plain, unit="us", error_is_null=True)
+        times = filled_words(read.cast(pa.int64()))
+        day_of_month = np.asarray(pc.day(read).fill_null(1).to_numpy(zero_copy_only=False))
+        doubtful = np.flatnonzero((day_of_month <= _FIRST_DAYS) & ~nulls(texts))
+        times = self._localized(np.where(nulls(read), np.int64(UNREADABLE), times), zone)
+        if len(doubtful):
+            times[doubtful] = self._by_fields(take(texts, doubtful), zone)
+        return times
+
+    def _localized(self, times: I64, zone: Zone | None) -> I64:
+        if zone is None or "z" in self._letters:
+            return times
+        return np.where(times == UNREADABLE, times, zone.times_us(times))
+
+    def _by_python(self, text: str) -> int:
+        when = datetime.strptime(text.strip(), self._plain)  # noqa: DTZ007  # below
+        return timestamp_us(when)
+
+    def _by_fields(self, texts: Column, zone: Zone | None) -> I64:
+        found: Any = pc.extract_regex(texts, self._form)
+        good = ~nulls(found)
+        fields: dict[str, Any] = dict(
+            zip((f.name for f in found.type), found.flatten(), strict=True)
+        )
+
+        def number(letter: str, default: int = 0) -> I64:
+            if letter not in fields:
+                return np.full(len(texts), default, np.int64)
+            digits: Any = pc.utf8_trim_whitespace(fields[letter])
+            return filled_words(pc.if_else(pa.array(good), digits, "0").cast(pa.int64()))
+
+        date, is_day = self._date(number, fields)
+        hours, minutes, seconds = number("H"), number("M"), number("S")
+        good &= is_day & (hours < 24) & (minutes < 60) & (seconds <= 60)
+        if "I" in fields:
+            of_half = number("I")
+            good &= (of_half >= 1) & (of_half <= 12)
+            is_pm = pc.starts_with(pc.utf8_lower(fields["p"]), "p").fill_null(False)
+            hours = of_half % 12 + 12 * is_pm.to_numpy(zero_copy_only=False).astype(np.int64)
+        times = date * _DAY_US + ((hours * 60 + minutes) * 60 + seconds) * _SECOND_US
+        if "f" in fields:
+            fraction: Any = pc.utf8_slice_codeunits(pc.utf8_rpad(fields["f"], 6, "0"), 0, 6)
+            times = times + filled_words(fraction.cast(pa.int64()))
+        named = fields.get("z", fields.get("Z"))
+        if named is not None:
+            times = _in_utc(times, named, zone)
+        elif zone is not None:
+            times = zone.times_us(times)
+        return np.where(good, times, np.int64(UNREADABLE))
+
+    def _date(self, number: Callable[..., I64], fields: Mapping[str, Any]) -> tuple[I64, Bool]:
+        """Return the days since 1970, and a mask of the valid dates."""
+        years = number("Y")
+        if "y" in fields:  # as in POSIX, 69 to 99 mean 1969 to 1999
+            years = number("y")
+            century = number("C") * 100 if "C" in fields else np.where(years < 69, 2_000, 1_900)
+            years = years + century
+        names = fields.get("b", fields.get("B"))
+        months = number("m", 1) if names is None else _months(names)
+        is_there = (years > 0) & (months >= 1) & (months <= 12)
+        month = ((np.where(is_there, years, 1970) - 1970) * 12 + months - 1).astype("M8[M]")
+        days = number("d", 1)
+        date = month.astype("M8[D]") + (days - 1)
+        is_there &= (days >= 1) & (date.astype("M8[M]") == month)
+        if "j" in fields:
+            days = number("j")
+            date = month.astype("M8[Y]").astype("M8[D]") + (days - 1)
+            is_there &= (days >= 1) & (date.astype("M8[Y]") == month.astype("M8[Y]"))
+        return date.astype(np.int64), is_there
+
+    def _check(self, pattern: str, letters: Sequence[str]) -> None:
+        for letter in letters:
+            if letter not in _FORMS and letter not in _OF_WEEKS:
+                raise ValueError(
+                    f"time pattern {pattern!r} has the unknown directive %{letter}; for fractional "
+                    "seconds, use %f"
+                )
+            if letters.count(letter) > 1:
+                raise ValueError(
+                    f"time pattern {pattern!r} has %{letter} twice; use each directive only once"
+                )
+        if not {"Y", "y", "G"} & set(letters):
+            raise ValueError(f"time pattern {pattern!r} has no year; add %Y or %y")
+        if "I" in letters and "p" not in letters:
+            raise ValueError(
+                f"time pattern {pattern!r} has the 12-hour directive %I without %p (AM or PM); add %p, "
+                "or use %H for a 24-hour clock"
+            )
+        if _OF_WEEKS & set(letters):
+            plain = "".join(f"%{letter}" if letter else text for letter, text in self._tokens)
+            datetime.strptime(_EPOCH.strftime(plain), plain)  # noqa: DTZ007  # its error names what is missing
+
+
+@cache
+def time_pattern(pattern: str) -> TimePattern:
+    """Return the cached TimePattern for a strptime pattern."""
+    return TimePattern(pattern)
+
+
+def _tokens(pattern: str) -> Iterator[tuple[str, str]]:
+    """Split a pattern into (letter, "") for directives and ("", text) for literal text."""
+    for _, letter, text in _TOKEN.findall(pattern):
+        if letter in _MEANS:
+            yield from _tokens(_MEANS[letter])
+        else:
+            yield ("", "%%") if letter == "%" else (letter, text)
+
+
+def _form(letter: str, text: str) -> str:
+    if letter:
+        return f"(?P<{letter}>{_FORMS.get(letter, '')})"
+    parts = re.split(r"(\s+)", text.replace("%%", "%"))
+    return "".join(r"\s*" if part.isspace() else re.escape(part) for part in parts)
+
+
+def _months(names: Any) -> I64:
+    """Convert English month names to month numbers, with 0 for unknown names."""
+    lower = pc.utf8_rtrim(pc.utf8_lower(names), ".")
+    places: Any = pc.index_in(lower, pa.array(_MONTH_NAMES))
+    numbers = np.array([0, *_MONTH_NAMES.values()], np.int64)
+    return numbers[filled_words(places.fill_null(-1).cast(pa.int64())) + 1]
+
+
+def _in_utc(local_us: I64, names: Any, zone: Zone | None) -> I64:
+    """Convert local times to UTC, using the zone name of each row."""
+    encoded: Any = names.dictionary_encode()
+    rows = filled_words(encoded.indices.cast(pa.int64()).fill_null(-1))
+    times = local_us.copy()
+    for number, name in enumerate(encoded.dictionary.to_pylist()):
+        mine, meant = rows == number, zone_in_text(name, zone)
+        times[mine] = UNKNOWN_ZONE if meant is None else meant.times_us(local_us[mine])
+    return times
+
+
+def _each(texts: Column, read: Callable[[str], int]) -> I64:
+    """Parse strings one by one with `read`, treating ValueError as UNREADABLE."""
+    times = np.full(len(texts), UNREADABLE, np.int64)
+    for row, text in enumerate(texts.to_pylist()):
+        try:
+            times[row] = UNREADABLE if text is None else read(text)
+        except ValueError:
+            continue
+    return times

@@ -1,0 +1,258 @@
+"""Convert columns of any type to canonical strings, and unify the types of several columns.
+
+model.fids, model.columns.numbers, model.labeling.labels and model.columns.times interpret the strings as IDs, numbers, labels and
+times.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any
+
+import numpy as np
+import pyarrow as pa
+import pyarrow.compute as pc
+import pyarrow.types as pt
+
+from trilith.model.columns.arrow import (
+    Lists,
+    is_list,
+    lists_of,
+    nulls,
+    plain,
+    take,
+    text_buffers,
+    without,
+)
+from trilith.model.columns.canonical import text_of
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Sequence
+
+    from trilith.base.arrays import Bool
+    from trilith.model.columns.arrow import Column
+
+# Marks a value that has no string form. This byte never occurs in UTF-8.
+_NO_TEXT = b"\xff"
+SHOWN_CHARS = 100
+_FIRST_BEYOND_ASCII = 128
+# Above this many values, scanning for non-ASCII bytes is cheaper than Arrow's validation.
+_MANY = 700
+_TIMESTAMPS = (pa.timestamp("ns"), pa.timestamp("us"), pa.timestamp("ms"), pa.timestamp("s"))
+
+
+def texts(column: Column) -> tuple[Column, Bool | None]:
+    """Convert a column to canonical strings. Also return a mask of the unconvertible values, or None.
+
+    Invalid UTF-8, dates after the year 9999, multi-value lists and objects cannot be converted and become
+    null. A one-element list converts like its element, and an empty list is null.
+    """
+    column = plain(column)
+    kind = column.type
+    if is_list(kind):
+        return _single_texts(column)
+    if pt.is_string(kind):
+        return (column, None) if is_utf8(column) else _decoded(column.cast(pa.binary()))
+    if pt.is_integer(kind) or pt.is_boolean(kind) or pt.is_null(kind):
+        return column.cast(pa.string()), None
+    if pt.is_floating(kind):
+        return _whole_numbers(column).cast(pa.string()), None
+    if pt.is_decimal(kind):
+        return column.cast(pa.string()) if kind.scale == 0 else _each(column, text_of), None
+    if pt.is_timestamp(kind) or pt.is_date(kind) or pt.is_time(kind):
+        return _time_texts(column)
+    if pt.is_duration(kind):
+        return column.cast(pa.int64()).cast(pa.string()), None
+    if pt.is_binary(kind):
+        return _decoded(column)
+    return pa.nulls(len(column), pa.string()), ~nulls(column)
+
+
+def identifiers(column: Column) -> tuple[Column, Bool | None]:
+    """Convert a column to integers or strings for ID hashing. Also return a mask of failures, or None.
+
+    Dictionary encoding is preserved, so that each distinct value is hashed only once.
+    """
+    kind = column.type
+    if pt.is_integer(kind) or pt.is_null(kind):
+        return column, None
+    if pt.is_dictionary(kind):
+        encoded: Any = column
+        values, failed = identifiers(encoded.dictionary)
+        if failed is None and not pt.is_dictionary(values.type):
+            return pa.DictionaryArray.from_arrays(encoded.indices, values), None
+        column = plain(column)
+    if pt.is_floating(kind):
+        return _whole_numbers(column), None
+    return texts(column)
+
+
+def unified(columns: Sequence[Column]) -> list[Column]:
+    """Cast columns to one common type without changing the meaning of any value, to concatenate chunks.
+
+    Integers and floats become a type that holds all values exactly. If any column has lists, scalars become
+    one-element lists. Columns with no other common type become canonical strings.
+    """
+    kinds = {column.type for column in columns}
+    if len(kinds) <= 1:
+        return list(columns)
+    columns = [plain(column) for column in columns]
+    if any(is_list(column.type) for column in columns):
+        return _as_lists(columns)
+    kinds = {column.type for column in columns if not pt.is_null(column.type)}
+    if len(kinds) > 1:
+        kind = _common_type(kinds, columns)
+        if kind is None:
+            return _as_texts(columns)
+        kinds = {kind}
+    kind = kinds.pop() if kinds else pa.null()
+    return [column if column.type == kind else column.cast(kind) for column in columns]
+
+
+def _common_type(kinds: set[pa.DataType], columns: Sequence[Column]) -> pa.DataType | None:
+    """Return a type that holds all values exactly, or None if only strings do."""
+    if all(pt.is_integer(kind) for kind in kinds):
+        wide = pa.uint64() if any(pt.is_uint64(kind) for kind in kinds) else pa.int64()
+        candidates: tuple[pa.DataType, ...] = (wide, pa.int64())
+    elif all(pt.is_integer(kind) or pt.is_floating(kind) for kind in kinds):
+        candidates = (pa.float64(),)
+    elif all(pt.is_timestamp(kind) for kind in kinds):
+        candidates = _TIMESTAMPS
+    else:
+        return None
+    for kind in candidates:
+        if all(_is_exact(column, kind) for column in columns):
+            return kind
+    return None
+
+
+def _is_exact(column: Column, kind: pa.DataType) -> bool:
+    if pt.is_floating(column.type):
+        return True
+    try:
+        column.cast(kind)
+    except pa.ArrowInvalid:
+        return False
+    return True
+
+
+def _as_texts(columns: Sequence[Column]) -> list[Column]:
+    """Convert columns to canonical strings. If any value is unconvertible, return bytes that mark it invalid."""
+    found = [texts(column) for column in columns]
+    if all(failed is None for _, failed in found):
+        return [text for text, _ in found]
+    return [_marked(text.cast(pa.binary()), failed) for text, failed in found]
+
+
+def _marked(column: Column, failed: Bool | None) -> Column:
+    if failed is None:
+        return column
+    mask: Any = pa.array(failed)
+    marked: Column = pc.if_else(mask, pa.scalar(_NO_TEXT, pa.binary()), column)
+    return marked
+
+
+def _as_lists(columns: Sequence[Column]) -> list[Column]:
+    lists = [lists_of(column) for column in columns]
+    values = unified([each.values for each in lists])
+    return [Lists(each.offsets, held).column for each, held in zip(lists, values, strict=True)]
+
+
+def _single_texts(column: Column) -> tuple[Column, Bool | None]:
+    """Convert one-element lists to strings. Also return a mask of the longer or invalid lists, or None."""
+    lists = lists_of(column)
+    lengths = np.diff(lists.offsets)
+    found, failed = texts(take(lists.values, np.where(lengths == 1, lists.offsets[:-1], -1)))
+    failed = lengths > 1 if failed is None else failed | (lengths > 1)
+    return found, failed if failed.any() else None
+
+
+def _whole_numbers(column: Column) -> Column:
+    """Convert floats to int64 if all are integers (as pandas stores nullable integers), else to strings."""
+    wide: Any = column.cast(pa.float64())
+    missing = np.isnan(wide.to_numpy(zero_copy_only=False))
+    present = without(wide, missing) if missing.any() else wide
+    try:
+        whole: Column = present.cast(pa.int64())
+    except pa.ArrowInvalid:
+        return _each(present, text_of)
+    return whole
+
+
+def _each(column: Column, text: Callable[[Any], str | None]) -> Column:
+    """Convert a column to strings, calling `text` once per distinct value."""
+    encoded: Any = column.dictionary_encode()
+    distinct = pa.array([text(value) for value in encoded.dictionary.to_pylist()], pa.string())
+    written: Column = distinct.take(encoded.indices)
+    return written
+
+
+def _time_texts(column: Column) -> tuple[Column, Bool | None]:
+    """Convert dates, times and timestamps to strings, and flag those that Arrow prints as out of range."""
+    if pt.is_timestamp(column.type):
+        column = column.cast(pa.timestamp(column.type.unit))
+    written: Any = column.cast(pa.string())
+    failed = np.asarray(pc.starts_with(written, "<").fill_null(False))
+    written = pc.replace_substring_regex(written, r"(\.\d*?)0+$", r"\1")
+    written = pc.replace_substring_regex(written, r"\.$", "")
+    if not pt.is_time(column.type):
+        written = pc.replace_substring_regex(written, r" 00:00:00$", "")
+    return (without(written, failed), failed) if failed.any() else (written, None)
+
+
+def python_value(value: Any) -> Any:
+    """Convert an Arrow scalar to a Python value without ever raising.
+
+    Invalid UTF-8 bytes are escaped. A time outside Python's range becomes a string with its raw number.
+    """
+    try:
+        return value.as_py()
+    except (ValueError, OverflowError):
+        kind = value.type
+    if pt.is_dictionary(kind):
+        return python_value(value.value)
+    if is_list(kind):
+        return [python_value(each) for each in value.values]
+    if pt.is_struct(kind):
+        return {kind.field(i).name: python_value(value[i]) for i in range(kind.num_fields)}
+    if pt.is_temporal(kind):
+        return f"{value.value} as {kind}"
+    return value.as_buffer().to_pybytes().decode(errors="backslashreplace")
+
+
+def shown(value: Any) -> str:
+    """Format an Arrow scalar for display in at most SHOWN_CHARS characters, without ever raising."""
+    found = python_value(value)
+    text = found if isinstance(found, str) else repr(found)
+    return text if len(text) <= SHOWN_CHARS else f"{text[: SHOWN_CHARS - 1]}…"
+
+
+def is_utf8(column: Column) -> bool:
+    """Return whether every value of a string column is valid UTF-8."""
+    if len(column) > _MANY:
+        starts, text = text_buffers(column)
+        used = text[starts[0] : starts[-1]]
+        if not len(used) or used.max() < _FIRST_BEYOND_ASCII:
+            return True
+    try:
+        column.validate(full=True)
+    except pa.ArrowInvalid:
+        return False
+    return True
+
+
+def _decoded(column: Column) -> tuple[Column, Bool | None]:
+    """Decode a binary column as UTF-8, and return it with a mask of the failures (or None)."""
+    try:
+        text: Column = column.cast(pa.string())
+    except pa.ArrowInvalid:
+        decoded = [_decode(value) for value in column.to_pylist()]
+        failed = np.array([text is None for text in decoded]) & ~nulls(column)
+        return pa.array(decoded, pa.string()), failed
+    return text, None
+
+
+def _decode(value: bytes | None) -> str | None:
+    try:
+        return None if value is None else value.decode()
+    except UnicodeDecodeError:
+        return None

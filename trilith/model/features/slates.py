@@ -1,0 +1,77 @@
+"""Group examples into slates, the items that one user was shown at once (ADR 0077).
+
+A slate is one record with item lists, a click with its sampled negatives, or all records with the same value
+in the job's slate column. The records of a slate need not be adjacent.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+import numpy as np
+
+from trilith.model.columns.values import identifiers
+from trilith.model.fids import column_fids, is_anonymous
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    import pyarrow as pa
+
+    from trilith.base.arrays import I64, U64, Bool
+    from trilith.model.columns.missing import MissingTexts
+
+# A record that comes this many records after the previous one with its key begins a new slate.
+SLATE_REACH = 4_096
+# The column that links each click to the negatives that the source sampled for it.
+DRAWN_SLATE = "@slate"
+# Below this mean size, slates count as single records. It is low because overlooking real slates costs more.
+LEAST_MEAN_SIZE = 1.25
+_ALONE = np.uint64(1 << 63)
+
+
+def slate_keys(columns: pa.RecordBatch, names: Sequence[str], missing: MissingTexts) -> U64:
+    """Return each row's slate key (uint64[n]), from the first of the named columns that has a value.
+
+    A row without such a value gets a key that is unique within these rows.
+    """
+    keys = np.arange(columns.num_rows, dtype=np.uint64) | _ALONE
+    for slot, name in reversed(list(enumerate(names))):
+        if name in columns.schema.names:
+            own = column_fids(np.uint64(0), identifiers(columns.column(name))[0], missing)
+            keys = np.where(is_anonymous(own), keys, own | np.uint64(slot << 48))
+    return keys
+
+
+def is_in_slate(keys: U64) -> Bool:
+    """Return a mask of the slate keys read from a slate column. Other keys are only unique in one batch."""
+    return keys < _ALONE
+
+
+def slate_starts(keys: U64, places: I64) -> I64:
+    """Return the stream position at which each row's slate starts. `places` holds the rows' positions."""
+    if not len(keys):
+        return places
+    # Most slates are runs of adjacent rows, so only the runs are sorted.
+    breaks = np.flatnonzero((keys[1:] != keys[:-1]) | (np.diff(places) >= SLATE_REACH)) + 1
+    begins, ends = np.append(0, breaks), np.append(breaks, len(keys))
+    order = np.argsort(keys[begins], kind="stable")
+    first, last = begins[order], ends[order] - 1
+    is_new = np.ones(len(order), np.bool_)
+    is_new[1:] = (keys[first[1:]] != keys[first[:-1]]) | (
+        places[first[1:]] - places[last[:-1]] >= SLATE_REACH
+    )
+    starts = np.empty(len(order), np.int64)
+    starts[order] = places[first[is_new]][np.cumsum(is_new) - 1]
+    return np.repeat(starts, ends - begins)
+
+
+def run_bounds(numbers: U64 | I64) -> I64:
+    """Return the boundaries (int64[runs + 1]) of the runs of equal values in a non-empty array."""
+    begins = np.flatnonzero(numbers[1:] != numbers[:-1]) + 1
+    return np.concatenate([[0], begins, [len(numbers)]])
+
+
+def are_adjacent(starts: I64) -> bool:
+    """Return whether each slate's rows are adjacent, given the result of slate_starts()."""
+    return not (starts[1:] < starts[:-1]).any()

@@ -1,0 +1,158 @@
+"""Losses and labels for multi-task models, which have one output head per label.
+
+Labels, logits, predictions and errors are float32[n, heads]. A missing label is NaN and has error 0, so it
+affects neither its head nor the shared parameters.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, NamedTuple
+
+import numpy as np
+
+from trilith.model.errors import ModelError
+from trilith.model.graph import joined
+from trilith.model.loss import LOGISTIC, Loss
+from trilith.model.model import DenseShape
+from trilith.ps.optimizers import RunningMean
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from trilith.base.arrays import F32, Bool
+    from trilith.model.batch import Inputs
+    from trilith.model.features.rows import InputRows
+    from trilith.model.graph import Value
+    from trilith.model.labeling.labels import LabelSpec
+    from trilith.model.model import Model
+
+_HORIZON = 1e6
+# The number of label statistics kept per head: the most that any loss needs.
+_KNOWN = 3
+
+
+class Head(NamedTuple):
+    """One label of a multi-task model, with its name in responses, its loss and the weight of that loss."""
+
+    name: str
+    loss: Loss = LOGISTIC
+    weight: float = 1.0
+
+
+class HeadsLoss(Loss):
+    """The weighted sum of the losses of several heads. `kind` and `name` are those of the first head."""
+
+    def __init__(self, heads: Sequence[Head]) -> None:
+        self._heads = tuple(heads)
+        self.heads = tuple(head.name for head in heads)
+        first = heads[0].loss
+        self.kind, self.name, self.of_numbers = first.kind, first.name, first.of_numbers
+        # The name encodes the heads, so a checkpoint only resumes with the same heads.
+        self.variable = "labels." + ",".join(f"{head.name}:{head.loss.name}" for head in heads)
+
+    @property
+    def logistic_labels(self) -> list[str]:
+        return [head.name for head in self._heads if head.loss.logistic_labels]
+
+    @property
+    def numeric_labels(self) -> list[str]:
+        return [head.name for head in self._heads if head.loss.of_numbers]
+
+    def of_head(self, place: int) -> Loss:
+        return self._heads[place].loss
+
+    def predictions(self, logits: F32) -> F32:
+        return _columns([h.loss.predictions(z) for h, z in zip(self._heads, logits.T, strict=True)])
+
+    def graph(self, logits: Value) -> Value:
+        return joined(
+            [h.loss.graph(logits.columns(at, at + 1)) for at, h in enumerate(self._heads)]
+        )
+
+    def errors(self, logits: F32, predictions: F32, labels: F32) -> F32:
+        found = np.zeros_like(logits)
+        for at, head in enumerate(self._heads):
+            given = ~np.isnan(labels[:, at])
+            found[given, at] = np.float32(head.weight) * head.loss.errors(
+                logits[given, at], predictions[given, at], labels[given, at]
+            )
+        return found
+
+    def known_shape(self) -> DenseShape:
+        """Return the shape of the label statistics, which have one row per head."""
+        optimizer = RunningMean(group=_KNOWN, horizon=_HORIZON)
+        return DenseShape((len(self._heads), _KNOWN), optimizer=optimizer)
+
+    def observed(self, labels: F32, weights: F32 | None, logits: F32, known: F32) -> F32:
+        """Return the batch's label statistics by head. A head with no labels in the batch gets zeros."""
+        found = np.zeros((len(self._heads), _KNOWN), np.float32)
+        for at, head in enumerate(self._heads):
+            given = ~np.isnan(labels[:, at])
+            if given.any():
+                own = None if weights is None else weights[given]
+                seen = head.loss.observed(labels[given, at], own, logits[given, at], known[at])
+                found[at, : len(seen)] = seen
+        return found
+
+    def logits(self, scores: F32, known: F32) -> F32:
+        for at, head in enumerate(self._heads):
+            own = known[at]
+            if not head.loss.of_numbers:
+                # Use a prior of one label with the value 0.5.
+                count, mean = own[:2].tolist()
+                own = np.array([count, (count * mean + 0.5) / (count + 1)], np.float32)
+            scores[:, at] = head.loss.logits(scores[:, at].copy(), own)
+        return scores
+
+    def by_score(self, errors: F32, known: F32) -> F32:
+        each = zip(self._heads, errors.T, known, strict=True)
+        return _columns([head.loss.by_score(own, seen) for head, own, seen in each])
+
+
+class OneHead:
+    """An inference-only view of a multi-task model that predicts a single label."""
+
+    def __init__(self, model: Model, several: Loss, name: str) -> None:
+        """Select the label `name`, or the first if it is empty. Raises ModelError for an unknown name."""
+        if name and name not in several.heads:
+            known = ", ".join(several.heads) or "only one label"
+            raise ModelError(f"unknown label {name!r}; the model has {known}")
+        self._model = model
+        self._place = several.heads.index(name) if name else 0
+        self._of_several = bool(several.heads)
+        self.loss = several.of_head(self._place) if isinstance(several, HeadsLoss) else several
+
+    def forward(self, inputs: Inputs) -> F32:
+        logits = self._model.forward(inputs)
+        return logits[:, self._place] if self._of_several else logits
+
+
+class HeadLabels:
+    """The label specifications of a multi-task model, usable in place of a single LabelSpec."""
+
+    def __init__(self, heads: Sequence[Head], labels: Sequence[LabelSpec]) -> None:
+        self.loss: Loss = HeadsLoss(heads)
+        self.columns = tuple(dict.fromkeys(label.column for label in labels))
+        self._labels = tuple(labels)
+
+    def extract(self, rows: InputRows) -> F32:
+        """Return the labels as float32[n, heads], with NaN for missing labels.
+
+        Rejects a row if any label is invalid or all are missing. Raises FeatureError if a column is missing.
+        """
+        found = np.empty((rows.size, len(self._labels)), np.float32)
+        for at, label in enumerate(self._labels):
+            own = rows.aside()
+            found[:, at] = label.extract(own)
+            for row, rejection in own.rejections.items():
+                if rejection.is_missing:
+                    found[row, at] = np.nan
+                else:
+                    rows.rejections.setdefault(row, rejection)
+        without: Bool = np.isnan(found).sum(axis=1) == len(self._labels)
+        rows.reject(without, "label", self._labels[0].column, "is missing, as are all others")
+        return found
+
+
+def _columns(each: Sequence[F32]) -> F32:
+    return np.ascontiguousarray(np.stack(each, axis=1), np.float32)

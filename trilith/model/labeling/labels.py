@@ -1,0 +1,229 @@
+"""Extract binary or numeric labels from a column."""
+
+from __future__ import annotations
+
+import operator
+import re
+from dataclasses import dataclass
+from types import MappingProxyType
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+import numpy as np
+import pyarrow as pa
+import pyarrow.compute as pc
+import pyarrow.types as pt
+
+from trilith.model.columns.arrow import plain, trimmed
+from trilith.model.columns.values import texts
+from trilith.model.errors import FeatureError
+from trilith.model.features.rows import MISSING, InputRows
+from trilith.model.fids import MISSING_IDENTITY, column_fids
+from trilith.model.loss import LOGISTIC
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Mapping
+
+    from trilith.base.arrays import F32, F64, Bool
+    from trilith.model.columns.arrow import Column
+    from trilith.model.loss import Loss
+
+_NUMBER = r"[+-]?(?:\d+\.?\d*|\.\d+)(?:[eE][+-]?\d+)?"
+_RULE = re.compile(r"\s*(>=|<=|==|!=|>|<|in\b|not\s+in\b)\s*(.*?)\s*", re.DOTALL)
+_LIST = re.compile(r"\[(.*)\]", re.DOTALL)
+# One value, either quoted or running up to the next comma.
+_VALUE = re.compile(r"""\s*(?:"([^"]*)"|'([^']*)'|([^,"'\[\]]*?))\s*(?:,|$)""")
+_COMPARE: Mapping[str, Callable[[Any, Any], Any]] = MappingProxyType(
+    {">=": operator.ge, "<=": operator.le, ">": operator.gt, "<": operator.lt}
+)
+_FEATURE = "label"
+# The ways to write a binary label, as NEGATIVE/POSITIVE. False and true are the numbers 0 and 1.
+USUAL_ENCODING, FROM_ONE, _WORDS = "0/1", "1/2", ("no/yes", "n/y", "f/t")
+STANDARD = MappingProxyType({USUAL_ENCODING: "-1", "-1/1": "0"})  # with the other's negative
+_NOT_BINARY = "is not 0 and 1, -1 and 1, or true and false"
+_AS_NUMBER = "set positive_if to the positive values, or loss to squared to predict the number"
+_HOW = (
+    'use >=, <=, > or < with a number (">= 4"), == or != with a value ("== purchase"), or "in" or "not '
+    'in" with a list ("in [cart, purchase]")'
+)
+
+
+class _Rule(NamedTuple):
+    """A parsed positive_if rule. `sign` is a key of _COMPARE, "in" (also for ==) or "not in" (also for !=)."""
+
+    sign: str
+    values: tuple[str, ...]
+
+    @property
+    def is_of_numbers(self) -> bool:
+        """Whether values are compared numerically, which is the case if all of the rule's values are numbers."""
+        return all(re.fullmatch(_NUMBER, value) for value in self.values)
+
+
+@dataclass(frozen=True, slots=True)
+class LabelSpec:
+    """The label column, and the rule that decides which of its values are positive.
+
+    positive_if: A numeric comparison such as ">= 4", or "== purchase", "!= view", "in [cart, purchase]" or
+        "not in [...]". Values are compared like IDs, so "12" equals 12. Quote values with commas or outer
+        spaces; "" matches a missing value. If None, the labels must be in the column's encoding
+        (InputRows.encodings), or numbers for a regression loss. Without one, -1 is read like 0, with a warning.
+    Raises FeatureError if the rule is malformed or is combined with a regression loss.
+    """
+
+    column: str
+    positive_if: str | None = None
+    loss: Loss = LOGISTIC
+
+    def __post_init__(self) -> None:
+        if self.positive_if is None:
+            return
+        if self.loss.of_numbers:
+            raise FeatureError(
+                _FEATURE,
+                f"positive_if produces binary labels, but {self.loss.name} loss needs numeric labels; "
+                "remove positive_if or change the loss",
+            )
+        _parsed(self.positive_if)
+
+    @property
+    def columns(self) -> tuple[str, ...]:
+        return (self.column,)
+
+    def extract(self, rows: InputRows) -> F32:
+        """Return the labels as float32[n]. Rows without a valid label are rejected and get 0.
+
+        Raises FeatureError if the column is missing.
+        """
+        if self.loss.of_numbers:
+            return self._numbers(rows)
+        if self.positive_if is None:
+            return self._plain_labels(rows)
+        rule = _parsed(self.positive_if)
+        if not rule.is_of_numbers:
+            return self._chosen(rows, rule)
+        numbers = rows.numbers(_FEATURE, self.column)
+        bad = ~np.isfinite(numbers.values)
+        if bad.any():
+            rows.reject(numbers.missing, _FEATURE, self.column, MISSING)
+            rows.reject(bad, _FEATURE, self.column, "is not a finite number")
+        thresholds = [float(value) for value in rule.values]
+        positive: Bool
+        if rule.sign in _COMPARE:
+            positive = _COMPARE[rule.sign](numbers.values, thresholds[0])
+        else:
+            positive = np.isin(numbers.values, thresholds, invert=rule.sign == "not in")
+        return (positive & ~bad).astype(np.float32)
+
+    def _chosen(self, rows: InputRows, rule: _Rule) -> F32:
+        """Return 1 for the rows whose value satisfies an "in" or "not in" rule, and 0 for the others."""
+        column = plain(rows.identifiers(_FEATURE, self.column))
+        slot = np.uint64(0)
+        if pt.is_string(column.type):
+            column = trimmed(column)
+        found = column_fids(slot, column, rows.missing)
+        wanted = column_fids(slot, pa.array(rule.values, pa.string()), rows.missing)
+        positive = np.isin(found, wanted, invert=rule.sign == "not in")
+        missing = np.uint64(MISSING_IDENTITY)
+        if missing not in wanted:
+            absent = found == missing
+            rows.reject(absent, _FEATURE, self.column, MISSING)
+            positive &= ~absent
+        return positive.astype(np.float32)
+
+    def _numbers(self, rows: InputRows) -> F32:
+        numbers = rows.numbers(_FEATURE, self.column)
+        values, largest = numbers.values, self.loss.largest_label
+        good = np.abs(values) <= largest
+        if self.loss.is_of_amounts:
+            good &= values >= 0
+        if not good.all():
+            rows.reject(numbers.missing, _FEATURE, self.column, MISSING)
+            rows.reject(~np.isfinite(values), _FEATURE, self.column, "is not a finite number")
+            rows.reject(np.abs(values) > largest, _FEATURE, self.column, f"is beyond {largest:g}")
+            rows.reject(
+                ~good, _FEATURE, self.column, f"is negative, which {self.loss.name} loss cannot use"
+            )
+            values = np.where(good, values, 0.0)
+        return values.astype(np.float32)
+
+    def _plain_labels(self, rows: InputRows) -> F32:
+        column, encoding = self.column, rows.encodings.get(self.column, USUAL_ENCODING)
+        negative, positive = _classes(rows, column, encoding)
+        if (bad := ~(negative | positive)).any():
+            numbers = rows.numbers(_FEATURE, column)
+            rows.reject(numbers.missing, _FEATURE, column, MISSING)
+            other = bad & (np.isin(numbers.values, (-1, 0)) | (encoding not in STANDARD))
+            if column in rows.encodings:
+                found = STANDARD.get(encoding, "another value")
+                problem = f"has {found}, but its first records use {encoding}; {_AS_NUMBER}"
+                rows.reject(other, _FEATURE, column, problem)
+            elif other.any():
+                rows.notes.add(f"label {column!r} has -1, which is read like 0; {_AS_NUMBER}")
+            rows.reject(bad & ~other, _FEATURE, column, _NOT_BINARY)
+        return positive.astype(np.float32)
+
+
+def encodings_of(rows: InputRows, column: str) -> dict[str, str]:
+    """Map a column to the binary encoding that fits most of its values. Return {} if they do not show one."""
+    numbers = rows.numbers(_FEATURE, column)
+    names = (*STANDARD, FROM_ONE, *(() if numbers.unreadable is None else _WORDS))
+    counts = {name: np.sum(_classes(rows, column, name), axis=1) for name in names}
+    best = max(counts, key=lambda name: counts[name].sum())
+    # Ratings and counts also have 1 and 2, so the other encodings allow only a few stray values.
+    fits = best in STANDARD or counts[best].sum() >= 0.98 * np.count_nonzero(~numbers.missing)
+    return {column: best} if fits and (best in _WORDS or counts[best][0]) else {}
+
+
+def binary_labels(column: Column, positive_if: str | None = None) -> tuple[F64, str | None]:
+    """Return a whole column as 0 and 1, with NaN for invalid values, and the column's encoding."""
+    rows = InputRows(pa.record_batch({_FEATURE: column}), np.empty(0, np.int64))
+    rows.encodings = {} if positive_if else encodings_of(rows, _FEATURE)
+    found = LabelSpec(_FEATURE, positive_if).extract(rows).astype(np.float64)
+    found[list(rows.rejections)] = np.nan
+    return found, rows.encodings.get(_FEATURE)
+
+
+def _classes(rows: InputRows, column: str, encoding: str) -> list[Bool]:
+    """Return the masks of a column's negative and positive values in an encoding."""
+    if encoding not in _WORDS:
+        return [rows.numbers(_FEATURE, column).values == int(each) for each in encoding.split("/")]
+    words: Any = pc.call_function("utf8_lower", [trimmed(texts(rows.scalars(_FEATURE, column))[0])])
+    return [np.asarray(pc.is_in(words, pa.array([each]))) for each in encoding.split("/")]
+
+
+def _parsed(text: str) -> _Rule:
+    match = _RULE.fullmatch(text)
+    if match is None:
+        raise _not_a_rule(text)
+    sign, rest = " ".join(match[1].split()), match[2]
+    inside = _LIST.fullmatch(rest)
+    if sign in ("in", "not in") and inside is None:
+        raise _not_a_rule(text)
+    values = _values(inside[1] if inside is not None else rest)
+    if not values or (len(values) > 1 and inside is None):
+        raise _not_a_rule(text)
+    if sign in _COMPARE:
+        if len(values) > 1 or not re.fullmatch(_NUMBER, values[0]):
+            raise _not_a_rule(text)
+        return _Rule(sign, values)
+    return _Rule({"==": "in", "!=": "not in"}.get(sign, sign), values)
+
+
+def _values(text: str) -> tuple[str, ...]:
+    """Parse a comma-separated list of values. Return an empty tuple if it is malformed."""
+    values: list[str] = []
+    at = 0
+    while at < len(text):
+        match = _VALUE.match(text, at)
+        if match is None or match.end() == at:
+            return ()
+        quoted = match[1] if match[1] is not None else match[2]
+        if quoted is None and not match[3]:
+            return ()
+        values.append(match[3] if quoted is None else quoted)
+        at = match.end()
+    return tuple(values)
+
+
+def _not_a_rule(text: str) -> FeatureError:
+    return FeatureError(_FEATURE, f"positive_if: {text!r} is not a valid rule; {_HOW}")

@@ -1,0 +1,184 @@
+"""Limit numeric labels that lie far outside all others, so that no single label can damage a model (ADR 0133).
+
+A dense variable keeps the smallest and the largest recent labels. Their order statistics give a range that holds
+nearly all labels, whatever their unit, offset or skew.
+"""
+
+from __future__ import annotations
+
+import logging
+from dataclasses import dataclass, replace
+from typing import TYPE_CHECKING
+
+import numpy as np
+
+from trilith.model.model import DenseShape
+from trilith.ps.messages import WITH_STATE
+from trilith.ps.optimizers import SampleMerger
+from trilith.ps.shard.digest import EXTREMES
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping
+
+    from trilith.base.arrays import F32, Bool
+    from trilith.model.batch import Batch
+    from trilith.model.loss import Loss
+
+logger = logging.getLogger(__name__)
+
+# The variable has a row for the current period of labels and one for the previous period. A row holds the number
+# of labels, the number of outliers that were skipped so far, and the sorted extremes.
+SEEN, _LIMITED, _KEPT = range(3)
+_PERIOD, _PER_SIDE = 500_000, 64
+# Each end of the range leaves out one in this many of the kept labels: at least one, and at most six.
+_LEFT_OUT = 16
+# An outlier lies more than this many widths of the range outside of it.
+_WIDTHS = 2
+# The range of few labels may be narrow by chance. They get a wider margin, which fails about this often.
+_CHANCE = 1e-3
+# Long tails have nearer outliers. One beyond this many widths of all other labels is an error, and is skipped.
+_GROSS = 10
+# The label statistics restart if they include a gross outlier, or any outlier among fewer labels than this.
+_YOUNG = 32
+
+
+@dataclass(frozen=True, slots=True)
+class LabelExtremes(SampleMerger):
+    """A pseudo-optimizer that keeps the extremes. A sample is one row in the variable's layout, without padding."""
+
+    name = "label_extremes"
+
+    def sample_rows(self, shape: tuple[int, ...]) -> int:  # noqa: ARG002
+        return 1
+
+    def merge(self, weights: F32, _: F32, samples: F32, /) -> None:
+        current = weights[0]
+        if current[SEEN] >= _PERIOD:
+            weights[1], current[SEEN] = current, 0
+        extremes = _extremes(_stored(current), samples[0, _KEPT:])
+        current[:_KEPT] += samples[0, :_KEPT]
+        current[_KEPT : _KEPT + len(extremes)] = extremes
+
+
+def extremes_shapes(loss: Loss) -> dict[str, DenseShape]:
+    """Return the shape of the variable of each numeric label."""
+    shape = DenseShape((2, _KEPT + 2 * _PER_SIDE), optimizer=LabelExtremes())
+    return {extremes_name(label): shape for label in loss.numeric_labels}
+
+
+def extremes_name(label: str = "") -> str:
+    return f"{EXTREMES}:{label}" if label else EXTREMES
+
+
+def is_ordinary(label: float, extremes: F32) -> bool:
+    """Return whether a label needs no limit, and changes nothing in its variable except the count SEEN."""
+    low, high = (extremes.item(0, _KEPT + _PER_SIDE + side) for side in (-1, 0))
+    return 2 * _PER_SIDE <= extremes.item(0, SEEN) < _PERIOD and low <= label <= high
+
+
+def limit_outliers(
+    batch: Batch, loss: Loss, dense: Mapping[str, F32]
+) -> tuple[Batch, dict[str, F32]]:
+    """Replace each outlier with the nearest other label, and give a gross one no weight.
+
+    Returns the batch for training, and the updates of dense variables.
+    """
+    updates: dict[str, F32] = {}
+    for label in loss.numeric_labels:
+        stored = dense.get(extremes_name(label))
+        if stored is None or batch.labels is None or not batch.size:
+            continue
+        labels = batch.labels.copy()
+        own = labels[:, loss.heads.index(label)] if label else labels
+        is_used = ~np.isnan(own) if batch.weights is None else ~np.isnan(own) & (batch.weights > 0)
+        if not is_used.any():
+            continue
+        # Extra passes must not make an outlier look common.
+        is_new = is_used if batch.repeats is None else is_used & ~batch.repeats
+        old, new = _extremes(*map(_stored, stored)), _extremes(own[is_new])
+        if not len(extremes := _extremes(old, new)):
+            continue
+        low, high = _limits(extremes)
+        margin = _GROSS * (high - low)
+        is_gross = is_used & ((own < low - margin) | (own > high + margin))
+        outliers = own[is_gross & is_new]
+        _report(outliers, int(stored[0, _LIMITED]), low, high)
+        sample = np.append((is_new.sum(), len(outliers)), new)
+        updates[extremes_name(label)] = sample.astype(np.float32)[None]
+        # A model on top of a base model has no label statistics.
+        seen, known = stored[:, SEEN].sum(), dense.get(loss.variable)
+        if known is not None and len(old) and (old[0] < low or old[-1] > high):
+            margin *= max(seen, known[..., 0].max()) >= _YOUNG
+            least, most = _limits(old)
+            if least < low - margin or most > high + margin:
+                restart = np.zeros((2, known.size), np.float32)
+                if not label:
+                    restart[0] = _statistics(loss, extremes.clip(low, high), seen + sample[SEEN])
+                updates[loss.variable + WITH_STATE] = restart
+        batch = replace(batch, labels=labels)
+        own.clip(low, high, out=own)
+        if label:
+            own[is_gross] = np.nan
+        elif is_gross.any():
+            weights = np.where(is_gross, 0, 1 if batch.weights is None else batch.weights)
+            batch = replace(batch, weights=weights.astype(np.float32))
+    return batch, updates
+
+
+def without_outliers(labels: F32) -> F32:
+    """Return the labels, limited by their own extremes. NaN stays as it is."""
+    given = labels[~np.isnan(labels)]
+    return labels.clip(*_limits(_extremes(given))) if len(given) else labels
+
+
+def are_gross(labels: F32) -> Bool:
+    """Return which of the labels lie so far outside the others that training skips them."""
+    usual = without_outliers(labels)
+    found: Bool = abs(labels - usual) > _GROSS * (np.fmax.reduce(usual) - np.fmin.reduce(usual))
+    return found
+
+
+def _report(outliers: F32, before: int, low: float, high: float) -> None:
+    """Warn about the first outlier that is skipped, and again whenever their number gains a digit."""
+    total = before + len(outliers)
+    if total > before and (not before or len(str(total)) > len(str(before))):
+        logger.warning(
+            "the label %g is far outside all others, which lie between %g and %g, so training skips "
+            "it (%d so far); check the label column",
+            *(outliers[0], low, high, total),
+        )
+
+
+def _statistics(loss: Loss, extremes: F32, count: float) -> F32:
+    """Return the statistics of `count` labels. An outlier stays hidden only while most labels equal the median."""
+    weights = np.ones_like(extremes)
+    weights[len(weights) // 2] += count - len(weights)
+    first = loss.observed(extremes, weights, extremes, np.zeros(3, np.float32))
+    logits = np.full_like(extremes, loss.base_logit(first.item(1)))
+    return loss.observed(extremes, weights, logits, first)
+
+
+def _stored(row: F32) -> F32:
+    return row[_KEPT : _KEPT + int(row[SEEN])]
+
+
+def _extremes(*labels: F32) -> F32:
+    """Return the smallest and the largest labels in ascending order, or all labels if there are few."""
+    found = np.sort(np.concatenate(labels))
+    if len(found) <= 2 * _PER_SIDE:
+        return found
+    return np.concatenate([found[:_PER_SIDE], found[-_PER_SIDE:]])
+
+
+def _limits(extremes: F32) -> tuple[float, float]:
+    """Return the smallest and the largest of the sorted labels that are no outliers."""
+    values = extremes.astype(np.float64)
+    # If most labels are equal, as revenue is mostly 0, only the other labels tell what is usual.
+    differing = len(values) - int(np.unique(values, return_counts=True)[1].max())
+    if differing < 3:
+        return values.item(0), values.item(-1)
+    rank = max(differing // _LEFT_OUT, 2)
+    low, high = values[rank - 1], values[-rank]
+    margin = _WIDTHS * _CHANCE ** (1 / (2 - differing)) * (high - low)
+    usual = values[(low - margin <= values) & (values <= high + margin)]
+    return usual.item(0), usual.item(-1)

@@ -1,0 +1,34 @@
+"""Convert numeric labels to the shares of a positive that pair counts add up (ADR 0133)."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import TYPE_CHECKING
+
+import numpy as np
+
+from trilith.model.labeling.outliers import without_outliers
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping
+
+    from trilith.base.arrays import F32
+    from trilith.model.loss import NumericLoss
+
+
+@dataclass(frozen=True)
+class LabelShares:
+    """The conversion for the labels of one loss."""
+
+    loss: NumericLoss
+
+    def __call__(self, labels: F32, variables: Mapping[str, F32]) -> tuple[F32, F32]:
+        """Return the shares of `labels` (float32[n, 1]), and the share of the label 0.
+
+        The first batch estimates the label statistics from its own labels.
+        """
+        loss, known = self.loss, variables.get(self.loss.variable)
+        if known is None or known[0] < len(labels):
+            limited = without_outliers(labels[:, 0])
+            known = loss.known_for(limited[~np.isnan(limited)], known)
+        return loss.shares(labels, known), loss.shares(np.zeros(1, np.float32), known)

@@ -1,0 +1,193 @@
+"""State that only top-k retrieval reads: the items that users have had, and the items' popularity (ADR 0093).
+
+The model never reads these tables, so digests leave them out.
+"""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from dataclasses import dataclass
+from typing import TYPE_CHECKING
+
+import numpy as np
+
+from trilith.model.features.entries import identities
+from trilith.model.features.history import History
+from trilith.model.fids import is_anonymous, missing_fid, slot_prefix
+from trilith.model.recommender.kernels.merges import COUNTS, ENTRY, HISTORY_HEAD, LATEST
+from trilith.model.recommender.requests import Requests
+from trilith.model.recommender.tables import (
+    HALF_LIVES_S,
+    AddDecayed,
+    AddToHistory,
+    doubles,
+    entries_of,
+    history_entries,
+)
+from trilith.ps.messages import StateUpdate
+from trilith.ps.shard.digest import DRAWN, HAD
+
+if TYPE_CHECKING:
+    from trilith.base.arrays import F32, I64, U64
+    from trilith.model.batch import Batch
+    from trilith.model.features import FeatureSpec, FidFeature
+    from trilith.model.features.enricher import Pull
+    from trilith.ps.merge_rules import EntryRule
+
+_US = 1_000_000
+# The count of an item without recent records, which keeps its logarithm finite.
+_LEAST_COUNT = 0.1
+
+
+class RetrievalLog(ABC):
+    """A state table to which each batch adds its positive examples, without reading it.
+
+    key_features: The features whose IDs are the table's keys, and whose TTL its rows have.
+    """
+
+    rule: EntryRule
+    item: FidFeature
+
+    @property
+    @abstractmethod
+    def table(self) -> str: ...
+
+    @property
+    @abstractmethod
+    def width(self) -> int: ...
+
+    @property
+    @abstractmethod
+    def key_features(self) -> tuple[str, ...]: ...
+
+    @abstractmethod
+    def update(self, batch: Batch, rows: I64) -> StateUpdate:
+        """Return the entries for the positive examples `rows` of a batch."""
+
+
+@dataclass(frozen=True)
+class HadItems(RetrievalLog):
+    """The latest distinct items of each user. A history feature holds fewer if the user repeats items."""
+
+    item: FidFeature
+    histories: tuple[History, ...]
+
+    rule = AddToHistory()
+
+    @property
+    def table(self) -> str:
+        # The name has the length, so that a job with another length starts a new table and needs no reset.
+        return f"{HAD}-{max(one.last for one in self.histories)}"
+
+    @classmethod
+    def of(cls, spec: FeatureSpec) -> HadItems | None:
+        """Return the log for the histories of the recommended item, or None if there are none."""
+        own = (one for one in spec.features if isinstance(one, History))
+        histories = tuple(one for one in own if one.of == spec.recommended)
+        return cls(_item(spec), histories) if histories else None
+
+    @property
+    def width(self) -> int:
+        return HISTORY_HEAD + ENTRY * max(one.last for one in self.histories)
+
+    @property
+    def key_features(self) -> tuple[str, ...]:
+        return tuple(dict.fromkeys(one.by for one in self.histories))
+
+    def update(self, batch: Batch, rows: I64) -> StateUpdate:
+        users = np.concatenate([batch.columns[name].fids[rows] for name in self.key_features])
+        is_known = ~is_anonymous(users)
+        rows = np.tile(rows, len(self.key_features))[is_known]
+        items, times_s = (
+            identities(batch.columns[self.item.name].fids[rows]),
+            batch.event_ts_us[rows],
+        )
+        entries = history_entries(items, times_s // _US, np.ones(len(rows), np.float32))
+        return StateUpdate(users[is_known], entries)
+
+    def of_user(self, batch: Batch, row: int, pull: Pull) -> U64:
+        """Return the feature IDs of the items that the user of one example has had."""
+        users = np.array([batch.columns[one.by].fids[row] for one in self.histories])
+        stored = np.ascontiguousarray(pull({self.table: users})[self.table])
+        items = Requests.of(users, np.zeros(len(users)), stored).items
+        found = np.concatenate(
+            [own[: f.last] for own, f in zip(items, self.histories, strict=True)]
+        )
+        return found[found >= 0].astype(np.uint64) | slot_prefix(self.item.name, self.item.slot)
+
+
+@dataclass(frozen=True)
+class DrawnShares(RetrievalLog):
+    """Decayed counts that estimate each item's share of the records from which negatives are drawn.
+
+    A model that trains on such negatives learns log(P(item | user) / (per_record * share)).
+    """
+
+    item: FidFeature
+    per_record: int
+    pool: int
+
+    rule = AddDecayed()
+
+    @property
+    def table(self) -> str:
+        return DRAWN
+
+    @classmethod
+    def of(cls, spec: FeatureSpec) -> DrawnShares | None:
+        """Return the log, or None unless the job draws negatives among the items that it recommends."""
+        return None if spec.drawn is None else cls(_item(spec), *spec.drawn)
+
+    @property
+    def width(self) -> int:
+        return 2 * (COUNTS + len(HALF_LIVES_S))
+
+    @property
+    def key_features(self) -> tuple[str, ...]:
+        return (self.item.name,)
+
+    @property
+    def _all(self) -> np.uint64:
+        """The key of the counts of all items."""
+        return missing_fid(slot_prefix(self.item.name, self.item.slot))
+
+    def update(self, batch: Batch, rows: I64) -> StateUpdate:
+        entries = entries_of(batch.event_ts_us[rows] / _US, np.ones(len(rows)))
+        keys = np.append(batch.columns[self.item.name].fids[rows], np.full(len(rows), self._all))
+        return StateUpdate(keys, np.concatenate([entries, entries]))
+
+    def offsets(self, items: U64, pull: Pull) -> F32:
+        """Return what turns each item's logit into the logarithm of its probability to be the next item."""
+        stored = pull({self.table: np.append(items, self._all)})[self.table]
+        rows = doubles(np.ascontiguousarray(stored))
+        totals = rows[-1, COUNTS:]
+        if not totals[0]:
+            return np.zeros(len(items), np.float32)
+        ages_s = np.maximum(rows[-1, LATEST] - rows[:-1, LATEST], 0)
+        shares = (
+            rows[:-1, COUNTS:] * np.exp2(-ages_s[:, None] / HALF_LIVES_S) + _LEAST_COUNT
+        ) / totals
+        # Decayed counts with a sum of pool / 2 have the mean age of the pool. Mix the two that are nearest.
+        each = np.arange(len(totals))
+        at = np.interp(np.log(self.pool / 2), np.log(totals), each)
+        found: F32 = np.log(self.per_record * shares @ np.maximum(1 - np.abs(each - at), 0))
+        return found.astype(np.float32)
+
+
+def retrieval_logs(spec: FeatureSpec) -> tuple[RetrievalLog, ...]:
+    """Return the logs that a job needs for its recommendations."""
+    return tuple(one for one in (HadItems.of(spec), DrawnShares.of(spec)) if one is not None)
+
+
+def logged_updates(logs: tuple[RetrievalLog, ...], batch: Batch) -> dict[str, StateUpdate]:
+    """Return a training batch's updates of the logs, by table."""
+    if not batch.size or batch.labels is None:
+        return {}
+    is_positive = batch.labels.reshape(batch.size, -1)[:, 0] > 0
+    rows = np.flatnonzero(is_positive & ~is_anonymous(batch.columns[logs[0].item.name].fids))
+    return {one.table: one.update(batch, rows) for one in logs} if len(rows) else {}
+
+
+def _item(spec: FeatureSpec) -> FidFeature:
+    [item] = (one for one in spec.with_fids if one.name == spec.recommended)
+    return item

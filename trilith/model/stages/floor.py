@@ -1,0 +1,66 @@
+"""The floor, which shrinks logits toward the running base rate while a model is losing to it (ADR 0123)."""
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+
+import numpy as np
+
+from trilith.base.arrays import F32
+from trilith.model.batch import Batch, Inputs
+from trilith.model.features.candidates import Candidates
+from trilith.model.graph import GraphInputs, Value
+from trilith.model.loss import LOGISTIC, sigmoid
+from trilith.model.model import DenseShape
+from trilith.model.stages.stage import OutputStage
+from trilith.ps.optimizers import SampleMerger
+from trilith.ps.optimizers.kernels import floor
+
+FLOOR = "floor"
+
+
+@dataclass(frozen=True, slots=True)
+class FloorMerger(SampleMerger):
+    name = FLOOR
+
+    def sample_rows(self, shape: tuple[int, ...]) -> int:  # noqa: ARG002
+        return 4
+
+    def merge(self, weights: F32, _: F32, samples: F32, /) -> None:
+        floor.run_floor(weights, samples.copy())
+
+
+def floor_samples(predictions: F32, batch: Batch, *, joined: bool) -> F32:
+    """Return a training batch as the samples of run_floor(). `joined` means that it is predicted at once."""
+    samples = np.empty((4, batch.size), np.float32)
+    samples[floor.PREDICTION], samples[floor.LABEL] = predictions, batch.labels
+    samples[floor.WEIGHT] = 1 if batch.weights is None else batch.weights
+    samples[floor.JOINED] = joined
+    if batch.repeats is not None and not batch.repeats.all():  # later passes may release the floor
+        samples[floor.WEIGHT, batch.repeats] = 0
+    return samples
+
+
+class FloorStage(OutputStage):
+    """Scales the logits around that of the base rate. It is fitted without the correction for negative sampling."""
+
+    name = FLOOR
+
+    def dense_shapes(self) -> Mapping[str, DenseShape]:
+        initial = np.array([1, 0.5, 1, 1, 0], np.float32)  # the prior is one label of 0.5
+        return {self.variable: DenseShape((5,), optimizer=FloorMerger(), initial=initial)}
+
+    def apply(self, logits: F32, given: Inputs | Candidates) -> F32:
+        if given.dense[self.variable].item(floor.SLOPE) == 1:
+            return logits
+        slope, offset = self._line(given.dense, 0 if given.has_labels else float(self._shift))
+        return logits * np.float32(slope) + np.float32(offset)
+
+    def update(self, logits: F32, batch: Batch, dense: Mapping[str, F32]) -> Mapping[str, F32]:  # noqa: ARG002
+        return {self.variable: floor_samples(sigmoid(logits), batch, joined=True)}
+
+    def graph(self, logits: Value, given: GraphInputs) -> Value:
+        return logits.scaled(*self._line(given.dense, float(self._shift)))
+
+    def _line(self, dense: Mapping[str, F32], shift: float) -> tuple[float, float]:
+        rate, slope = map(dense[self.variable].item, (floor.RATE, floor.SLOPE))
+        return slope, (1 - slope) * (LOGISTIC.base_logit(rate) + shift)

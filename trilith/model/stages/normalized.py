@@ -1,0 +1,185 @@
+"""Running stream statistics that a model uses besides its weights: the base rate and numeric quantiles.
+
+Both are dense variables updated by the same pushes as the weights, so checkpoints and replicas include them.
+A numeric input is quantile-normalized to a normal score. For normal data, this equals the usual z-score, and
+for log-normal data, the z-score of the logarithm. Scores are always bounded, so units, outliers, IDs and
+timestamps do no harm. A regression needs linear inputs, so it gets bounded z-scores (ADR 0109).
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+import numpy as np
+
+from trilith.base.jit.decorators import BRIEF
+from trilith.model.kernels.scores import normal_scores, normal_scores_of_few
+from trilith.model.loss import Loss
+from trilith.model.model import DenseShape
+from trilith.model.stages.stage import InputStage, PipelineSpec
+from trilith.ps.optimizers.quantiles import (
+    ROW_WIDTH,
+    SCORES,
+    QuantileSketch,
+    samples_of,
+    with_own_quantiles,
+)
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping
+
+    from trilith.base.arrays import F32
+    from trilith.model.batch import Batch, Inputs
+    from trilith.model.graph import Value
+
+QUANTILES = "quantiles"
+# A score large enough that subtracting an offset loses no precision.
+_FAR = 2.0**40
+# Z-scores reach this many times as far as normal scores, which is 12 standard deviations.
+_REACH = np.float32(5)
+# The share of the values that each quantile stands for.
+_MASSES = np.exp(-0.5 * SCORES.astype(np.float64) ** 2) * np.gradient(SCORES)
+_MASSES /= _MASSES.sum()
+
+
+class Normaliser(InputStage):
+    """Converts the dense inputs in layout.normalised to normal scores, and tracks their quantiles."""
+
+    name = QUANTILES
+
+    def __init__(self, spec: PipelineSpec) -> None:
+        super().__init__(spec)
+        layout = spec.layout
+        self.names = layout.normalised
+        self._width = layout.dense_width
+        self._columns = np.array([layout.numbers.index(name) for name in self.names], np.int64)
+        self._level: F32 = np.empty(len(SCORES), np.float32)
+        self._linear = layout.standardised
+        self._last: tuple[bytes, F32, F32] | None = None
+
+    @classmethod
+    def is_used(cls, spec: PipelineSpec) -> bool:  # noqa: ARG003
+        return True
+
+    def _knots(self, known: F32) -> tuple[F32, F32 | None]:
+        """Return the values that map to SCORES, and a factor for each input's score if any is linear."""
+        if not self._linear:
+            return known, None
+        if self._last is None or self._last[0] != known.tobytes():
+            quantiles, rows = known[:, 1:], np.isin(["", *self.names], self._linear)
+            mean = quantiles @ _MASSES[:, None]
+            deviation = np.sqrt((quantiles - mean) ** 2 @ _MASSES[:, None])
+            # If one gap spans nearly all of the range, the column is a flag or has a sentinel such as 999999.
+            rows &= np.diff(quantiles).max(axis=1) < 0.95 * np.ptp(quantiles, axis=1)
+            knots, factors = known.copy(), np.ones(self._width, np.float32)
+            knots[rows, 1:] = (mean + deviation * _REACH * SCORES)[rows]
+            factors[self._columns[rows[1:]]] = _REACH
+            self._last = known.tobytes(), knots, factors
+        return self._last[1:]
+
+    def dense_shapes(self) -> dict[str, DenseShape]:
+        """Return the shape of the `quantiles` variable: a count and the quantiles of each normalized feature.
+
+        The first row is unused, so that the variable persists when features are added or removed.
+        """
+        parts = ((("", 1), *((name, 1) for name in self.names)), None)
+        shape = (1 + len(self.names), ROW_WIDTH)
+        return {QUANTILES: DenseShape(shape, parts=parts, optimizer=QuantileSketch())}
+
+    def apply(self, numbers: F32, dense: Mapping[str, F32], updates: dict[str, F32] | None) -> F32:
+        """Return the numeric inputs (float32[n, k]) as normal scores or z-scores.
+
+        A column without running quantiles uses those of the training batch, or becomes 0 in inference.
+        """
+        if not self.names or not len(numbers) or (known := dense.get(QUANTILES)) is None:
+            return numbers
+        if updates is not None:
+            updates[QUANTILES] = samples_of(numbers, self._columns)
+            known = with_own_quantiles(known, updates[QUANTILES])
+        knots, factors = self._knots(np.ascontiguousarray(known))
+        out = np.empty_like(numbers)
+        write = normal_scores_of_few if numbers.size <= BRIEF else normal_scores
+        write(np.ascontiguousarray(numbers), self._columns, knots[1:], SCORES, self._level, out)
+        return out if factors is None else out * factors
+
+    def graph(self, numbers: Value, dense: Mapping[str, F32]) -> Value:
+        """Add quantile normalization (see apply()) to an ONNX graph, as a sum of clipped linear segments."""
+        if not self.names:
+            return numbers
+        quantiles = np.zeros((self._width, len(SCORES)), np.float32)
+        quantiles[self._columns] = np.maximum.accumulate(
+            self._knots(dense[QUANTILES])[0][1:, 1:], axis=1
+        )
+        levels = self.apply(quantiles.T.copy(), dense, None).T
+        least, most = self.apply(
+            np.outer([-np.inf, np.inf], np.ones(self._width)).astype(np.float32), dense, None
+        )
+        gaps = np.diff(quantiles)
+        shares = (numbers.expanded(2) - quantiles[:, :-1]).then("Div", np.where(gaps > 0, gaps, 1))
+        found = (shares.then("Clip", 0.0, 1.0) * np.diff(levels)).sum(2) + levels[:, 0]
+        found = numbers.then("Less", quantiles[:, 0]).then("Where", least, found)
+        found = numbers.then("Greater", quantiles[:, -1]).then("Where", most, found)
+        found = numbers.then("IsNaN").then("Where", 0.0, found)
+        is_scored = np.isin(np.arange(self._width), self._columns)
+        return numbers.graph.node("Where", is_scored, found, numbers)
+
+
+class BaseRate:
+    """Converts a core's scores to logits that start at the observed mean label, or at `initial_bias`."""
+
+    def __init__(self, loss: Loss, initial_bias: float | None) -> None:
+        self._loss, self._is_observed = loss, initial_bias is None
+        self.fixed = np.float32(initial_bias or 0)
+
+    def dense_shapes(self) -> Mapping[str, DenseShape]:
+        return {self._loss.variable: self._loss.known_shape()} if self._is_observed else {}
+
+    def logits(self, scores: F32, dense: Mapping[str, F32]) -> F32:
+        """Convert scores to logits in place."""
+        if self._is_observed:
+            return self._loss.logits(scores, dense[self._loss.variable])
+        scores += self.fixed
+        return scores
+
+    def batch_logits(self, scores: F32, inputs: Inputs) -> F32:
+        """Convert scores to logits in place. A heavily weighted first batch uses its own base rate."""
+        logits, sampling = self.logits(scores, inputs.dense), inputs.batch.sampling
+        is_weighted = sampling is not None and sampling.correction == "weight"
+        if inputs.batch.weights is not None and type(self._loss) is Loss:
+            is_weighted |= inputs.batch.weights.max(initial=0) > 2
+        if is_weighted and self._is_observed and inputs.dense[self._loss.variable][0] <= 0:
+            logits += earlier_log_odds(inputs.batch)
+        return logits
+
+    def graph(self, scores: Value, dense: Mapping[str, F32]) -> Value:
+        # Logits are a linear function of scores, so two points determine it.
+        points = np.outer([0, _FAR], np.ones(max(len(self._loss.heads), 1))).astype(np.float32)
+        offsets, far = self.logits(points, dense)
+        return scores.scaled((far - offsets) / _FAR, offsets)
+
+    def by_score(self, dlogits: F32, dense: Mapping[str, F32]) -> F32:
+        """Convert logit gradients to gradients with respect to the scores."""
+        loss = self._loss
+        return loss.by_score(dlogits, dense[loss.variable]) if self._is_observed else dlogits
+
+    def update(self, logits: F32, inputs: Inputs) -> Mapping[str, F32]:
+        """Return a batch's update to the label statistics."""
+        batch, name = inputs.batch, self._loss.variable
+        if not self._is_observed or batch.labels is None or not batch.size:
+            return {}
+        return {name: self._loss.observed(batch.labels, batch.weights, logits, inputs.dense[name])}
+
+
+def earlier_log_odds(batch: Batch) -> F32:
+    """Return for each example the log odds of the labels before it in the batch, with a prior of one label of 0.5.
+
+    Per-example training starts from the same rates. A first batch that is predicted as one half would teach the
+    weights the base rate a second time, and its heavy negatives would shrink their steps too far to recover soon.
+    """
+    if batch.labels is None:
+        return np.zeros(batch.size, np.float32)
+    counts = np.stack([batch.labels, 1 - batch.labels]).astype(np.float64)
+    counts *= 1 if batch.weights is None else batch.weights
+    positives, negatives = np.cumsum(counts, axis=1) - counts + 0.5
+    found: F32 = np.log(positives / negatives).astype(np.float32)
+    return found

@@ -1,0 +1,183 @@
+"""Online Platt scaling, which calibrates each segment's predictions against recent outcomes (Platt 1999).
+
+An online model follows a shift in the base rate slowly, because all of its weights must move. Platt scaling
+has only an offset and a slope per segment, and adapts within a few thousand positives. It is a dense variable
+that is fitted to progressive-validation predictions, and is pushed and replicated with the weights.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from functools import cached_property
+from typing import TYPE_CHECKING
+
+import numpy as np
+
+from trilith.model.features.candidates import Candidates
+from trilith.model.loss import sigmoid
+from trilith.model.model import DenseShape
+from trilith.model.stages.stage import OutputStage, PipelineSpec
+from trilith.ps.optimizers import RunningMean
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping
+
+    from trilith.base.arrays import F32, F64, I64, U64
+    from trilith.model.batch import Batch, Inputs
+    from trilith.model.graph import GraphInputs, Value
+
+SCALING = "platt_scaling"
+# The state of a segment: its evidence (the sum of p (1 - p), roughly its positives), the offset, the mean and
+# variance of its logits, and the slope minus 1.
+_KNOWN, _OFFSET, _MEAN, _VARIANCE, _SLOPE = range(5)
+_WIDTH = 5
+# Prior evidence, which keeps the first positives from causing large swings.
+_PRIOR = 20.0
+# A variance floor that keeps the slope stable in segments whose logits barely vary.
+_LEAST_VARIANCE = 0.25
+# The largest change of the offset or the slope per batch.
+_LARGEST_MOVE = 1.0
+_LEAST_SLOPE, _LARGEST_SLOPE = -0.8, 4.0
+
+
+@dataclass(frozen=True)
+class PlattScaling:
+    """Platt scaling (calibration) with a separate offset and slope for each segment of the traffic.
+
+    feature: The feature whose values define the segments, or None for a single segment.
+    fids: The sorted feature IDs that have their own segment. All other IDs share segment 0.
+    memory: The approximate number of recent positive examples that each segment is fitted to.
+    """
+
+    feature: str | None = None
+    fids: tuple[int, ...] = ()
+    memory: float = 500.0
+
+    @cached_property
+    def _numbers(self) -> dict[int, int]:
+        return {fid: number for number, fid in enumerate(self.fids, start=1)}
+
+    @cached_property
+    def _fids(self) -> U64:
+        return np.array(self.fids, np.uint64)
+
+    def dense_shape(self) -> DenseShape:
+        """Return the shape of the calibration variable, with one named row of 5 values per segment."""
+        optimizer = RunningMean(group=_WIDTH, horizon=self.memory, prior=_PRIOR)
+        own = ((f"segment {fid:016x}\t{self.feature}", 1) for fid in self.fids)
+        parts = (("segment of all others", 1), *own), None
+        return DenseShape((1 + len(self.fids), _WIDTH), optimizer=optimizer, parts=parts)
+
+    def segments(self, batch: Batch) -> I64:
+        """Return the segment of each example, as int64[size]."""
+        if self.feature is None or not self.fids:
+            return np.zeros(batch.size, np.int64)
+        return self._segments_of(batch.columns[self.feature].fids)
+
+    def _segments_of(self, fids: U64) -> I64:
+        places = np.minimum(np.searchsorted(self._fids, fids), len(self._fids) - 1)
+        found: I64 = np.where(self._fids[places] == fids, places + 1, 0)
+        return found
+
+    def coefficients(self, known: F32) -> tuple[F32, F32]:
+        """Return the factor and the offset that calibrate each segment's logits."""
+        slopes = np.clip(known[:, _SLOPE], _LEAST_SLOPE, _LARGEST_SLOPE)
+        return 1 + slopes, known[:, _OFFSET] - slopes * known[:, _MEAN]
+
+    def corrected(self, logits: F32, segments: I64, known: F32) -> F32:
+        """Return calibrated logits (float32[n]). `logits` must already be corrected for negative sampling."""
+        factors, offsets = self.coefficients(known)
+        found: F32 = logits * factors[segments] + offsets[segments]
+        return found
+
+    def segments_of(self, given: Inputs | Candidates) -> int | I64:
+        """Return the segment of each example (int64[n]), or one int if they share it, which is faster."""
+        if self.feature is None or not self.fids:
+            return 0
+        fids = given.fids_of(self.feature)
+        return self._numbers.get(fids.item(), 0) if len(fids) == 1 else self._segments_of(fids)
+
+    def observed(self, batch: Batch, logits: F32, known: F32) -> F32:
+        """Return the scaling update for a batch, in the form that RunningMean merges. logits: float32[size].
+
+        This is one Newton step on each segment's logistic loss, separately for the offset and the slope. The
+        slope pivots around the mean logit, which decouples the two.
+        """
+        assert batch.labels is not None  # noqa: S101  # training batches have labels
+        found = np.zeros_like(known)
+        if not batch.size:
+            return found
+        counts = batch.example_counts(batch.labels)
+        weights: F64 = np.ones(batch.size) if counts is None else counts.astype(np.float64)
+        whole = logits if batch.sampling is None else logits + np.float32(batch.sampling.shift)
+        segments = self.segments(batch)
+        predicted = sigmoid(self.corrected(whole, segments, known)).astype(np.float64)
+        surplus = weights * (batch.labels - predicted)
+        spread = weights * predicted * (1 - predicted)
+        rows = len(known)
+
+        def total(values: F64) -> F64:
+            return np.bincount(segments, values, rows).astype(np.float64)
+
+        more = total(spread)
+        there = np.flatnonzero(more > 0)
+        means = total(spread * whole)[there] / more[there]
+        before = known[there, _KNOWN] > 0
+        middle = np.zeros(rows)
+        middle[there] = np.where(before, known[there, _MEAN], means)
+        apart = whole - middle[segments]
+        variances = total(spread * apart**2)[there] / more[there]
+        least = _LARGEST_MOVE * (known[there, _KNOWN] + more[there] + _PRIOR) / more[there]
+        found[there, _KNOWN] = more[there]
+        found[there, _MEAN], found[there, _VARIANCE] = means, variances
+        step = total(surplus)[there] / more[there]
+        found[there, _OFFSET] = known[there, _OFFSET] + np.clip(step, -least, least)
+        varies = np.maximum(known[there, _VARIANCE], _LEAST_VARIANCE)
+        step = total(surplus * apart)[there] / more[there] / varies
+        found[there, _SLOPE] = known[there, _SLOPE] + np.clip(step, -least, least)
+        return found
+
+
+class CalibrationStage(OutputStage):
+    """Applies Platt scaling. It is fitted to logits that are corrected for negative sampling."""
+
+    name = SCALING
+
+    def __init__(self, spec: PipelineSpec) -> None:
+        super().__init__(spec)
+        self._scaling: PlattScaling = spec.options[SCALING]
+        self._last: tuple[F32, tuple[F32, F32]] | None = None
+
+    def dense_shapes(self) -> Mapping[str, DenseShape]:
+        return {self.variable: self._scaling.dense_shape()}
+
+    def apply(self, logits: F32, given: Inputs | Candidates) -> F32:
+        known = given.dense[self.variable]
+        # Requests reuse the coefficients of a model version, whose arrays are immutable.
+        if self._last is None or self._last[0] is not known or not isinstance(given, Candidates):
+            self._last = known, self._scaling.coefficients(known)
+        (factors, offsets), segments = self._last[1], self._scaling.segments_of(given)
+        lacks_shift = self._shift and given.has_labels
+        found: F32 = (logits + self._shift if lacks_shift else logits) * factors[segments]
+        found += offsets[segments]
+        return found - self._shift if lacks_shift else found
+
+    def update(self, logits: F32, batch: Batch, dense: Mapping[str, F32]) -> Mapping[str, F32]:
+        return {self.variable: self._scaling.observed(batch, logits, dense[self.variable])}
+
+    def graph(self, logits: Value, given: GraphInputs) -> Value:
+        """Add the scaling to an ONNX graph. Segments need the extra input `fids:FEATURE` (int64[n])."""
+        scaling = self._scaling
+        factors, offsets = scaling.coefficients(given.dense[self.variable])
+        if not scaling.fids:
+            return logits.scaled(factors[0], offsets[0])
+        fids = logits.graph.input(f"fids:{scaling.feature}", np.int64).expanded(1)
+        own = fids.then("Equal", np.array(scaling.fids, np.uint64).view(np.int64)).floats()
+        factor, offset = (own @ (each[1:, None] - each[0]) + each[0] for each in (factors, offsets))
+        return logits.scaled(factor, offset)
+
+
+def log_odds(probabilities: F32) -> F32:
+    """Convert probabilities to log odds (float32[n]), clipped so that 0 and 1 stay finite."""
+    bounded = np.clip(probabilities.astype(np.float64), 1e-12, 1 - 1e-9)
+    return np.log(bounded / (1 - bounded)).astype(np.float32)

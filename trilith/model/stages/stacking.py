@@ -1,0 +1,260 @@
+"""Stacking: a regression on the statistics corrects the logit of the job's model (ADR 0097).
+
+Statistics are many and strongly correlated, so gradient steps learn their weights slowly and noisily. The
+regression (ps.optimizers.stacking) knows their covariance. The model beneath it trains on its own errors, and
+only its hidden layers read a few statistics.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, replace
+from functools import cached_property
+from typing import TYPE_CHECKING, cast
+
+import numpy as np
+
+from trilith.base.jit.decorators import BRIEF
+from trilith.model.features.statistic import VIEW
+from trilith.model.loss import NumericLoss
+from trilith.model.model import DenseShape
+from trilith.model.stages.normalized import Normaliser
+from trilith.model.stages.stage import InputStage, OutputStage, PipelineSpec
+from trilith.ps.optimizers.kernels import stacking as terms
+from trilith.ps.optimizers.stacking import StackedRegression, add_terms, examples_of
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping
+
+    from trilith.base.arrays import F32
+    from trilith.model.batch import Batch, Inputs
+    from trilith.model.features import FeatureLayout
+    from trilith.model.features.candidates import Candidates
+    from trilith.model.features.statistic import Statistic
+    from trilith.model.features.statistics import Statistics
+    from trilith.model.graph import GraphInputs, Value
+    from trilith.ps.optimizers.stacking import Link
+
+STACKING = "stacking"
+# The cost of the regression grows with the square of its terms. Further statistics have only stumps.
+_MOST_LINEAR = 384
+# The number of stumps per linear term, and its bounds.
+_PER_TERM, _FEWEST_STUMPS, _MOST_STUMPS = 4 / 3, 32, 128
+
+
+@dataclass(frozen=True)
+class Stacking:
+    """The division of a job's numeric inputs between its model and the regression.
+
+    layout: The job's layout. has_layers: Whether the model has hidden layers.
+    required: The statistics that the model reads, if they are prescribed.
+    is_legacy: Whether the store predates the limit on linear terms, and stacking with slates.
+    """
+
+    layout: FeatureLayout
+    statistics: Statistics | None
+    has_layers: bool
+    required: frozenset[str] = frozenset()
+    is_legacy: bool = False
+
+    @property
+    def _inputs(self) -> tuple[Statistic, ...]:
+        return () if self.statistics is None else self.statistics.inputs
+
+    @property
+    def _pair_counts(self) -> tuple[str, ...]:
+        end = self.layout.dense_width - self.layout.counted
+        return self.layout.numbers[end - self.layout.paired : end]
+
+    @cached_property
+    def keeps_model_whole(self) -> bool:
+        """Whether the model still learns weights for all statistics, which ranks the first slates better."""
+        return not self.is_legacy and any(one.context == "rank" for one in self._inputs)
+
+    def _is_for_model(self, one: Statistic) -> bool:
+        assert self.statistics is not None  # noqa: S101  # it has this statistic
+        if self.required:
+            return one.name in self.required
+        if one.measure == "mean" or self.keeps_model_whole:
+            return True
+        if self.has_layers and self.is_legacy and self.statistics.depend_on_slate:
+            return True
+        longest = self.statistics.windows_s[-1]
+        chosen = (one.measure, one.window_s) == ("rate", longest)
+        return self.has_layers and (chosen or (one.measure, one.outcome) == ("since", VIEW))
+
+    @cached_property
+    def inner_layout(self) -> FeatureLayout:
+        """The layout of the model beneath the regression."""
+        hidden = {one.name for one in self._inputs if not self._is_for_model(one)}
+        counted = self.layout.counted - len(hidden)
+        hidden.update(self._pair_counts)
+        return replace(
+            self.layout,
+            numbers=tuple(name for name in self.layout.numbers if name not in hidden),
+            normalised=tuple(name for name in self.layout.normalised if name not in hidden),
+            counted=counted,
+            paired=0,
+        )
+
+    @cached_property
+    def linear(self) -> list[str]:
+        """The inputs whose linear weights the regression learns."""
+        # A mean can have any scale. The age of a frequent ID grows with time, so a slope would extrapolate.
+        found = [one for one in self._inputs if one.measure not in ("mean", "age")]
+        # Counts are dropped first, because rates repeat much of them. Short windows are the noisiest.
+        found.sort(key=lambda one: (one.measure == "count", -one.window_s))
+        found = found[: None if self.is_legacy else _MOST_LINEAR]
+        return [*self._pair_counts, *(one.name for one in found)]
+
+
+class StatisticsFilter(InputStage):
+    """Removes the statistics that only the regression reads from the core's inputs."""
+
+    name = STACKING
+
+    def __init__(self, spec: PipelineSpec) -> None:
+        super().__init__(spec)
+        stacking: Stacking = spec.options[STACKING]
+        self.layout = stacking.inner_layout
+        self.unweighted = [] if stacking.keeps_model_whole else stacking.linear
+        self._kept = np.flatnonzero(np.isin(spec.layout.numbers, self.layout.numbers))
+
+    def apply(self, numbers: F32, dense: Mapping[str, F32], updates: dict[str, F32] | None) -> F32:  # noqa: ARG002
+        return numbers.take(self._kept, axis=1)
+
+    def graph(self, numbers: Value, dense: Mapping[str, F32]) -> Value:  # noqa: ARG002
+        return numbers.then("Gather", self._kept, axis=1)
+
+
+class StackingStage(OutputStage):
+    """Adds the regression's terms to the logits. It is fitted without the correction for negative sampling."""
+
+    name = STACKING
+    prefers_batch_logits = True
+    _link: Link = "logit"
+    _slopes: tuple[str, ...] = ()
+
+    @classmethod
+    def is_used(cls, spec: PipelineSpec) -> bool:
+        return super().is_used(spec) and not isinstance(spec.loss, NumericLoss)
+
+    def __init__(self, spec: PipelineSpec) -> None:
+        super().__init__(spec)
+        self._stacking: Stacking = spec.options[STACKING]
+        spans, vectors = self.layout.spans.items(), self.layout.vectors
+        self._columns = np.array([one.start for name, one in spans if name not in vectors])
+
+    def dense_shapes(self) -> Mapping[str, DenseShape]:
+        names = [self.layout.numbers[at] for at in self._columns]
+        linear, slopes = (
+            tuple(np.flatnonzero(np.isin(names, chosen)).tolist())
+            for chosen in ([*self._stacking.linear, *self._slopes], self._slopes)
+        )
+        stumps = min(max(int(_PER_TERM * len(linear)), _FEWEST_STUMPS), _MOST_STUMPS)
+        optimizer = StackedRegression(
+            len(names), linear, stumps, self._link, slopes, is_eager=bool(self.layout.paired)
+        )
+        parts = (("", terms.INPUTS), *((name, 1) for name in names), ("stumps\t", optimizer.stumps))
+        return {
+            self.variable: DenseShape(optimizer.shape, parts=(parts, None), optimizer=optimizer)
+        }
+
+    def apply(self, logits: F32, given: Inputs | Candidates) -> F32:
+        is_shifted = self._shift and not given.has_labels
+        numbers = self._prepared(given.numbers, given.dense)
+        found: F32 = logits - self._shift if is_shifted else logits.copy()
+        add = terms.add_terms_to_few if numbers.size <= BRIEF else add_terms
+        add(np.ascontiguousarray(numbers), self._columns, given.dense[self.variable], found)
+        return found + self._shift if is_shifted else found
+
+    def update(self, logits: F32, batch: Batch, dense: Mapping[str, F32]) -> Mapping[str, F32]:
+        assert batch.labels is not None  # noqa: S101  # training batches have labels
+        numbers = self._prepared(batch.dense, dense)
+        examples = examples_of(numbers, self._columns, logits, batch.labels, batch.weights)
+        return {self.variable: examples}
+
+    def _prepared(self, numbers: F32, dense: Mapping[str, F32]) -> F32:  # noqa: ARG002
+        return numbers
+
+    def graph(self, logits: Value, given: GraphInputs) -> Value:
+        known = given.dense[self.variable]
+        first = terms.INPUTS + len(self._columns)
+        (intercept, *_), (slope, center, *_) = known[: terms.INPUTS]
+        bounded = (logits - self._shift).then("Clip", -terms.LARGEST_LOGIT, terms.LARGEST_LOGIT)
+        found: Value = logits + (bounded - center).scaled(slope, intercept)
+        plain = given.numbers.then("Gather", self._columns, axis=1)
+        used = np.maximum(known[first:, terms.INPUT].astype(np.int64) - terms.INPUTS, 0)
+        split = plain.then("Gather", used, axis=1)
+        for raw, values, rows in (
+            (
+                plain,
+                plain.then("Clip", -terms.LARGEST_INPUT, terms.LARGEST_INPUT),
+                known[terms.INPUTS : first],
+            ),
+            (split, split.then("Greater", known[first:, terms.THRESHOLD]).floats(), known[first:]),
+        ):
+            centered = raw.then("IsNaN").then("Where", 0.0, values - rows[:, terms.MEAN])
+            found += centered @ rows[:, terms.WEIGHT, None]
+        return found
+
+
+class NumericStackingStage(StackingStage):
+    """Stacking for a numeric label. The regression works on scores, which do not depend on the label's unit."""
+
+    def __init__(self, spec: PipelineSpec) -> None:
+        super().__init__(spec)
+        self._loss, self._link = cast("NumericLoss", spec.loss), spec.loss.link
+        # The regression also fits the slopes of the numbers. Otherwise, it would make up for a core that is still
+        # learning them, and overshoot once the core has.
+        given = spec.layout.numbers[: spec.layout.dense_width - spec.layout.counted]
+        self._slopes = tuple(
+            name for name in self._stacking.inner_layout.normalised if name in given
+        )
+        # The rows of the quantiles are those of the core's inputs.
+        scaled = self._stacking.inner_layout.normalised
+        self._normaliser = Normaliser(replace(spec, layout=replace(spec.layout, normalised=scaled)))
+
+    @classmethod
+    def is_used(cls, spec: PipelineSpec) -> bool:
+        return cls.name in spec.options and isinstance(spec.loss, NumericLoss)
+
+    def _prepared(self, numbers: F32, dense: Mapping[str, F32]) -> F32:
+        return self._normaliser.apply(numbers, dense, None)
+
+    def _scores(self, logits: F32, known: F32) -> F32:
+        base = np.float32(self._loss.base_logit(known.item(1)))
+        return (logits - base) / np.float32(self._loss.score_unit(known) or np.inf)
+
+    def apply(self, logits: F32, given: Inputs | Candidates) -> F32:
+        known = given.dense[self._loss.variable]
+        scores = self._scores(logits, known)
+        return logits + np.float32(self._loss.score_unit(known)) * (
+            super().apply(scores, given) - scores
+        )
+
+    def update(self, logits: F32, batch: Batch, dense: Mapping[str, F32]) -> Mapping[str, F32]:
+        assert batch.labels is not None  # noqa: S101  # training batches have labels
+        # Statistics that include the batch bound its relative labels, even if all earlier labels were equal.
+        known = self._loss.known_for(batch.labels, dense[self._loss.variable])
+        scores, labels = self._scores(logits, known), self._loss.relative(batch.labels, known)
+        scores[logits == 0] = 0  # before its first label, a model predicts 0 and not the mean
+        # A sample's logit is bounded. Keep its error, which a model that extrapolates well does not have.
+        excess = scores - scores.clip(-terms.LARGEST_LOGIT, terms.LARGEST_LOGIT)
+        if self._link == "identity":
+            labels -= excess
+        elif not known[1]:  # all labels so far are 0, so each equals the mean
+            labels += 1
+        return super().update(scores, replace(batch, labels=labels), dense)
+
+    def graph(self, logits: Value, given: GraphInputs) -> Value:
+        known = given.dense[self._loss.variable]
+        base, unit = self._loss.base_logit(known.item(1)), self._loss.score_unit(known)
+        scores = (logits - np.float32(base)).scaled(1 / (unit or np.inf), 0.0)
+        given = given._replace(numbers=self._normaliser.graph(given.numbers, given.dense))
+        return super().graph(scores, given).scaled(unit, base)
+
+
+def stacking_of(model: object) -> Stacking | None:
+    """Return the stacking settings of a job's model, or None if it is not stacked."""
+    spec = getattr(model, "spec", None)
+    return spec.options.get(STACKING) if isinstance(spec, PipelineSpec) else None
