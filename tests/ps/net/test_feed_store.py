@@ -13,7 +13,7 @@ from tests.ps.pieces import whole_base
 from trilith.base.errors import BlockGapError, ForeignBlockError, PsError
 from trilith.ps.net.feed import LeaderFeed
 from trilith.ps.net.feed_source import FallbackSource
-from trilith.ps.shard import Shard
+from trilith.ps.shard.shard import Shard
 from trilith.ps.store.names import base_name
 from trilith.serving.replica.follower import Follower
 
@@ -96,7 +96,7 @@ def test_blocks_that_a_leader_forgot_come_from_the_store(leaders: Leaders) -> No
         assert_equal(reader.replica, leaders)
 
 
-def test_nothing_of_the_store_is_given_before_a_pause_is_synthetic_for(leaders: Leaders) -> None:
+def test_updates_missed_during_a_pause_never_come_from_the_store(leaders: Leaders) -> None:
     leaders.learn(3)
     leaders.save()
     with reading(leaders) as reader:
@@ -110,9 +110,13 @@ def test_nothing_of_the_store_is_given_before_a_pause_is_synthetic_for(leaders: 
         for _ in range(3):
             assert reader.feed.read(0, stood[0].epoch, generation=stood[0].generation) == []
         assert reader.has(stood)
+        # A prefetch from before the pause may still read the store, and then discards its result. So the
+        # counts of the feed prove nothing here, but the replica must advance only once a leader is back.
+        reader.wait_a_little(leaders)
+        assert reader.has(stood)
         leaders.fix()
         reader.wait_for(leaders)
-        assert reader.feed.status().counts.blocks_from_store == 0
+        assert_equal(reader.replica, leaders)
 
 
 @pytest.mark.parametrize("seed", range(8))
