@@ -25,9 +25,7 @@ class MemoryBudget:
         self.limit_bytes, self._evicts = limit_bytes, evicts
         self._row_bytes = {table: row_bytes(table.spec) for table in tables}
         self._most_rows: dict[Table, int] = {}
-        capped = [
-            table for table in self._row_bytes if table.spec.rule and table.spec.rule.is_capped
-        ]
+        capped = [t for t in self._row_bytes if getattr(t.spec.rule, "is_capped", False)]
         self._evicting = [t.rows for t in self._row_bytes if t in capped or self._may_evict(t)]
 
     @property
