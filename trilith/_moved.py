@@ -21,6 +21,7 @@ _TABLE = {
     ("cluster", "job"): "ahead bases>base_models checkpoint_model job_document>document learning>train_section "
     "operation>operator_sections plan stream warmup",
     ("cluster", "tools"): "compare demo evaluation load report scoring stored_model",
+    ("cluster", "worker.metrics"): "diagnosis loop_diagnosis loop_figures progress verdict worker_skew",
     ("cluster.admin", "cli"): "cli>admin",
     ("cluster.admin", "cluster.admin"): "target>client",
     ("cluster.admin.cli", "cli.admin"): "operating>long_operations",

@@ -53,7 +53,6 @@ if TYPE_CHECKING:
     from trilith.base.clock import Clock
     from trilith.cluster.coordinator.checkpoint_store import CheckpointStore
     from trilith.cluster.coordinator.fleet import Fleet
-    from trilith.cluster.coordinator.history import HistoryProgress
     from trilith.cluster.coordinator.warm_start import WarmStart
     from trilith.job.plan import Plan
     from trilith.ps.net.routing_table import RoutingTable
@@ -61,6 +60,7 @@ if TYPE_CHECKING:
     from trilith.ps.stream import Positions
     from trilith.serving.heartbeat import DesiredReplicaState, ReplicaHeartbeat
     from trilith.worker.heartbeat import DesiredWorkerState, WorkerHeartbeat
+    from trilith.worker.metrics.progress import HistoryProgress
 
 # Each coordinator numbers its barriers from its term times this, so the numbers only rise.
 _BARRIERS_PER_TERM = 1 << 32

@@ -3,16 +3,14 @@
 from __future__ import annotations
 
 import logging
-import math
-from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from trilith.base.errors import PsError, fault_of
 from trilith.base.formatting import instant
-from trilith.cluster.coordinator.reports import CATCHING_UP
 from trilith.ingest.errors import SourceError
 from trilith.ingest.sources.passes import pass_of
 from trilith.ps.stream import stage_of
+from trilith.worker.metrics.progress import HistoryProgress
 
 if TYPE_CHECKING:
     import threading
@@ -28,26 +26,6 @@ logger = logging.getLogger(__name__)
 _POLL_S = 1.0
 # The delay before retrying a failed switch.
 _AGAIN_S = 0.2
-
-
-@dataclass(frozen=True, slots=True)
-class HistoryProgress:
-    """The progress of the history stage. A field is None if it cannot be estimated yet.
-
-    `share` is the finished fraction of all passes, and `left_s` the estimated time until the live stream.
-    """
-
-    share: float | None
-    left_s: float | None
-
-    def __str__(self) -> str:
-        """Format as "catching up with history: 63 %, live in about 4 min"."""
-        text = CATCHING_UP
-        if self.share is not None:
-            text += f": {math.floor(100 * self.share)} %"
-        if self.left_s is not None:
-            text += f", live in about {_about(self.left_s)}"
-        return text
 
 
 class HistorySwitch:
@@ -174,10 +152,3 @@ class HistorySwitch:
                 f"history ends at {instant(source.until_us)}, but the live stream's oldest event is "
                 f"from {instant(live_us)} (UTC); events in between are not trained on"
             )
-
-
-def _about(seconds: float) -> str:
-    for unit, length_s in (("d", 86_400), ("h", 3_600), ("min", 60)):
-        if seconds >= length_s:
-            return f"{math.ceil(seconds / length_s)} {unit}"
-    return f"{math.ceil(seconds)} s"

@@ -14,8 +14,6 @@ if TYPE_CHECKING:
     from trilith.ps.stream import Positions
 
 Pausable = Literal["training", "publishing"]
-# The phase of a job that has not reached its live stream yet.
-CATCHING_UP = "catching up with history"
 
 # bad: users or data are affected now. warning: needs attention soon.
 Level = Literal["bad", "warning"]
@@ -98,8 +96,7 @@ class JobStatus:
     """A summary of a running job.
 
     state: training, paused, rolling back, resharding, failing over, finished (end of stream), stopped,
-        failed, or CATCHING_UP with its progress. An operator command that is still waiting does not affect
-        it.
+        failed, or catching up with history. An operator command that is still waiting does not affect it.
     paused: The activities that an operator has paused. operations: The operator commands in flight.
     metrics: Progressive validation, in total (auc, ...) and for the last closed window (window_auc, ...).
     `models` lists the live model first. `problems` lists the worst first, and causes before their effects.

@@ -19,15 +19,16 @@ from trilith.cluster.coordinator.status import (
     unusable_processes,
 )
 from trilith.cluster.coordinator.stream_state import metrics_of, summary_of
-from trilith.cluster.diagnosis import Underperformance, underperformance
-from trilith.cluster.loop_diagnosis import LoopProblem, loop_problem
-from trilith.cluster.progress import RunProgress
 from trilith.cluster.status_page.health import MISCALIBRATED, problems_of
 from trilith.cluster.status_page.learning_health import stalls
 from trilith.cluster.status_page.snapshot import DesiredProcesses, JobSnapshot
-from trilith.cluster.worker_skew import WorkerSkew
 from trilith.job.model_recipe import recipe_facts
+from trilith.job.training_setup import training_setup
 from trilith.serving.server.request_counts import RequestCounts
+from trilith.worker.metrics.diagnosis import Underperformance, underperformance
+from trilith.worker.metrics.loop_diagnosis import LoopProblem, loop_problem
+from trilith.worker.metrics.progress import RunProgress
+from trilith.worker.metrics.worker_skew import WorkerSkew
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Sequence
@@ -228,8 +229,8 @@ class RunningJob:
         if plan.train.predicts and (final is not None or now_s >= due_s):
             metrics = final or metrics_of(job.members.recently_merged(), plan.train.metrics)
             # Only the single-process fleet pauses at checkpoints.
-            is_local = job.fleet.stops_at_checkpoints
-            found = underperformance(metrics, WorkerSkew.of(shards), plan, in_one_process=is_local)
+            setup = training_setup(plan, in_one_process=job.fleet.stops_at_checkpoints)
+            found = underperformance(metrics, WorkerSkew.of(shards), setup)
             self._compared = now_s + _COMPARE_S, found
         return found
 

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 from trilith.cluster.status_page.health import problems_of
 from trilith.cluster.status_page.history import Sample
-from trilith.cluster.worker_skew import WorkerSkew
+from trilith.worker.metrics.worker_skew import WorkerSkew
 
 if TYPE_CHECKING:
     from collections.abc import Sequence

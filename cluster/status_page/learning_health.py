@@ -5,9 +5,10 @@ from __future__ import annotations
 from collections import Counter
 from typing import TYPE_CHECKING
 
-from trilith.cluster.coordinator.reports import CATCHING_UP, Problem
+from trilith.cluster.coordinator.reports import Problem
 from trilith.ingest.joiner.status import RECENT_MINUTES
 from trilith.serving.server.request_counts import sum_counts
+from trilith.worker.metrics.progress import CATCHING_UP
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping, Sequence

@@ -11,12 +11,13 @@ from prometheus_client.core import (
     HistogramMetricFamily,
 )
 
-from trilith.cluster.coordinator.reports import CATCHING_UP, LEVELS, TrainerState
-from trilith.cluster.loop_figures import source_counts
+from trilith.cluster.coordinator.reports import LEVELS, TrainerState
 from trilith.cluster.status_page.health import problems_of
 from trilith.cluster.status_page.rising_counters import RisingCounters
-from trilith.cluster.worker_skew import WorkerSkew
 from trilith.serving.server.request_counts import DROP_REASONS, LATENCY_BUCKETS_S
+from trilith.worker.metrics.loop_figures import source_counts
+from trilith.worker.metrics.progress import CATCHING_UP
+from trilith.worker.metrics.worker_skew import WorkerSkew
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from trilith.cluster.coordinator.reports import CATCHING_UP, Problem, first_reasons
+from trilith.cluster.coordinator.reports import Problem, first_reasons
 from trilith.cluster.status_page.trainers import is_own_model_live
+from trilith.worker.metrics.progress import CATCHING_UP
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence

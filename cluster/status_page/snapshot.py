@@ -11,13 +11,13 @@ if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
     from trilith.cluster.coordinator.reports import JobStatus
-    from trilith.cluster.diagnosis import Underperformance
-    from trilith.cluster.loop_diagnosis import LoopProblem
     from trilith.ingest.joiner.records import JoinCounts
     from trilith.ingest.joiner.status import JoinStatus
     from trilith.ps.status import TableStatus
     from trilith.serving.heartbeat import ReplicaHeartbeat
     from trilith.worker.heartbeat import WorkerHeartbeat
+    from trilith.worker.metrics.diagnosis import Underperformance
+    from trilith.worker.metrics.loop_diagnosis import LoopProblem
 
 
 @dataclass(frozen=True, slots=True)
@@ -32,7 +32,7 @@ class DesiredProcesses:
 
 @dataclass(frozen=True, slots=True)
 class JobSnapshot:
-    """The latest reports of all of a job's processes. See cluster.progress.RunProgress for the counters.
+    """The latest reports of all of a job's processes. See worker.metrics.progress.RunProgress for the counters.
 
     `window_positives` counts the last closed window's positive labels if it looks miscalibrated, else it is
     0. `tables`, `leaders` and `standby_faults` are keyed by shard. `absent` says why each failed process is

@@ -7,10 +7,10 @@ import pyarrow as pa
 import pytest
 
 import trilith
-from trilith.cluster.verdict import judge
 from trilith.model.stages.floor import FLOOR
 from trilith.ps.optimizers.kernels.floor import PREDICTION, SLOPE, run_floor
 from trilith.worker.metrics.heads import metrics_by_label
+from trilith.worker.metrics.verdict import judge
 
 pytestmark = pytest.mark.system
 

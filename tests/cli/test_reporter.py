@@ -16,7 +16,7 @@ from trilith.base.units import Routine
 from trilith.cli.reporter import LineReporter, PanelReporter, QuietReporter
 
 if TYPE_CHECKING:
-    from trilith.cluster.progress import RunProgress
+    from trilith.worker.metrics.progress import RunProgress
 
 
 def test_lines_go_on_if_elapsed_time_goes_back() -> None:

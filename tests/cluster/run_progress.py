@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from trilith.cluster.progress import RunProgress
+from trilith.worker.metrics.progress import RunProgress
 
 
 def progress_at(elapsed_s: float) -> RunProgress:

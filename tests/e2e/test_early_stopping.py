@@ -14,13 +14,13 @@ import yaml
 from trilith import DataWarning, Model
 from trilith.base.clock import SystemClock
 from trilith.cluster.fleet.local.run import LocalRun
-from trilith.cluster.verdict import verdict_on
 from trilith.job import load_job
 from trilith.job.planner import resolve
 from trilith.model.features.pair_counts import PairCounts
 from trilith.model.pipeline import Pipeline
 from trilith.model.stages.stacking import StackingStage
 from trilith.ps.shard.shard import Shard
+from trilith.worker.metrics.verdict import verdict_on
 
 pytestmark = [pytest.mark.system, pytest.mark.filterwarnings("ignore::UserWarning")]
 

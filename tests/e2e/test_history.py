@@ -22,7 +22,6 @@ from tests.serving.blocks import block
 from trilith.base.clock import ManualClock, SystemClock
 from trilith.base.errors import SpecError
 from trilith.cli.app import app
-from trilith.cluster.coordinator.history import HistoryProgress
 from trilith.cluster.fleet.local.run import LocalRun
 from trilith.ingest.errors import SourceError
 from trilith.ingest.sources.staged import StagedSource
@@ -35,14 +34,15 @@ from trilith.job.planner import resolve
 from trilith.model.assembly.event_time import EventTimeSpec
 from trilith.ps.stream import stage_at, stage_of, staged_name, title_of
 from trilith.serving.replica.freshness import ShardVersion
+from trilith.worker.metrics.progress import HistoryProgress
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
     from pathlib import Path
 
-    from trilith.cluster.progress import RunProgress
     from trilith.ingest.stream.events import EventChunk, Source
     from trilith.ps.stream import Positions, Stage
+    from trilith.worker.metrics.progress import RunProgress
 
 STAGES: tuple[Stage, ...] = ("history", "live")
 FIRST_S = 1_700_000_000

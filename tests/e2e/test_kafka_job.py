@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
     from pathlib import Path
 
-    from trilith.cluster.progress import RunProgress
+    from trilith.worker.metrics.progress import RunProgress
 
 pytest.importorskip("confluent_kafka")
 TIMED = {"column": "event_ts_us", "unit": "us"}

@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable
     from pathlib import Path
 
-    from trilith.cluster.progress import RunProgress
+    from trilith.worker.metrics.progress import RunProgress
 
 LABEL = {"column": "click"}
 TIMED = {"column": "ts", "unit": "s"}

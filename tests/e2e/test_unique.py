@@ -25,7 +25,7 @@ from trilith.job.planner import resolve
 if TYPE_CHECKING:
     from pathlib import Path
 
-    from trilith.cluster.progress import RunProgress
+    from trilith.worker.metrics.progress import RunProgress
 
 
 def learned(file: Path, most: int | None = None) -> tuple[RunProgress, dict[int, bytes], str]:

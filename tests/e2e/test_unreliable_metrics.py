@@ -11,7 +11,7 @@ from tests.e2e.test_label_delay import WITH_STATE, clicks, plan_of
 from trilith import DataWarning, Model
 from trilith.base.clock import SystemClock
 from trilith.cluster.fleet.local.run import LocalRun
-from trilith.cluster.verdict import verdict_on
+from trilith.worker.metrics.verdict import verdict_on
 
 pytestmark = pytest.mark.system
 

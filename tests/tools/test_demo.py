@@ -16,7 +16,6 @@ from tests.browser import LEAST_INK, Look, browser, ink, opened, photograph
 from tests.e2e.slates import check_self_contained
 from trilith.base.clock import ManualClock
 from trilith.cli.app import app
-from trilith.cluster.progress import RunProgress
 from trilith.demo.comparison import Comparison
 from trilith.demo.earnings import Frozen, earnings
 from trilith.demo.findings import exactly_once
@@ -27,6 +26,7 @@ from trilith.demo.summary import summarize
 from trilith.model.batch import Batch
 from trilith.ps.state.counters import WindowedCounters
 from trilith.tools.report import render_page
+from trilith.worker.metrics.progress import RunProgress
 from trilith.worker.metrics.progressive import ProgressiveMetrics
 from trilith.worker.stream.micro_batch import MicroBatch
 

@@ -9,7 +9,6 @@ import pytest
 
 from tests.browser import LEAST_INK, browser, ink, opened
 from tests.e2e.slates import check_self_contained, spec
-from trilith.cluster.verdict import Verdict
 from trilith.tools.report import (
     Band,
     DataTable,
@@ -24,6 +23,7 @@ from trilith.tools.report import (
     render_page,
 )
 from trilith.tools.report.axes import axis
+from trilith.worker.metrics.verdict import Verdict
 
 if TYPE_CHECKING:
     from pathlib import Path

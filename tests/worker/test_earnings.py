@@ -18,10 +18,7 @@ from trilith.base.clock import SystemClock
 from trilith.cli.admin.status_screen import status_panel
 from trilith.cli.reporter import progress_line, progress_panel
 from trilith.cluster.coordinator.stream_state import metrics_of, summary_of
-from trilith.cluster.loop_diagnosis import judge_loop, loop_problem
-from trilith.cluster.progress import RunProgress
 from trilith.cluster.status_page.metrics import JobMetrics
-from trilith.cluster.verdict import verdict_on
 from trilith.ingest.arrow import concatenated, where
 from trilith.ingest.joiner.joiner import Joiner
 from trilith.ingest.joiner.outputs import partitions_of
@@ -36,8 +33,11 @@ from trilith.worker.ledger import Ledger
 from trilith.worker.merging import merge_states
 from trilith.worker.metrics.earnings import Earnings
 from trilith.worker.metrics.heads import new_metrics
+from trilith.worker.metrics.loop_diagnosis import judge_loop, loop_problem
+from trilith.worker.metrics.progress import RunProgress
 from trilith.worker.metrics.progressive import carried_state
 from trilith.worker.metrics.spec import LoopSpec, MetricsSpec
+from trilith.worker.metrics.verdict import verdict_on
 from trilith.worker.quarantine import Quarantine
 from trilith.worker.state import WorkerState
 from trilith.worker.step import BatchResult

@@ -27,7 +27,6 @@ from trilith.api.loop import Loop
 from trilith.cli.admin.status_screen import status_panel
 from trilith.cli.outcome import outcome_table
 from trilith.cluster.coordinator.stream_state import metrics_of, summary_of
-from trilith.cluster.progress import RunProgress
 from trilith.cluster.status_page.metrics import JobMetrics
 from trilith.ingest.arrow import where
 from trilith.ingest.joiner.outputs import partitions_of
@@ -37,6 +36,7 @@ from trilith.tools.report.run import Run
 from trilith.tools.report.run_page import run_page
 from trilith.worker.merging import merge_states
 from trilith.worker.metrics.heads import new_metrics
+from trilith.worker.metrics.progress import RunProgress
 from trilith.worker.metrics.spec import LoopSpec, MetricsSpec
 
 

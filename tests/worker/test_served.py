@@ -12,13 +12,13 @@ from tests.conditions import until
 from trilith.api.loop import Loop
 from trilith.base.clock import SystemClock
 from trilith.cluster.coordinator.stream_state import summary_of
-from trilith.cluster.verdict import describe_served
 from trilith.job import load_job
 from trilith.job.opening.served import served_scores
 from trilith.job.planner import resolve
 from trilith.ps.stream import Span
 from trilith.worker.ledger import Ledger
 from trilith.worker.metrics.heads import metrics_by_label, new_metrics
+from trilith.worker.metrics.verdict import describe_served
 from trilith.worker.quarantine import Quarantine
 from trilith.worker.step import BatchResult
 from trilith.worker.stream.micro_batch import MicroBatch

@@ -26,7 +26,6 @@ from trilith.api.progress_line import progress_line
 from trilith.base.clock import SystemClock
 from trilith.base.errors import SpecError, TrilithError
 from trilith.base.interrupts import deferred_interrupts
-from trilith.cluster.verdict import OVERFITTED, unreliable
 from trilith.ingest.errors import RecordsError
 from trilith.ingest.joiner.spec import REQUEST
 from trilith.ingest.sources.memory import MemorySource
@@ -38,6 +37,7 @@ from trilith.model.columns.arrow import plain
 from trilith.model.columns.packed import packed_name
 from trilith.model.labeling.labels import FROM_ONE
 from trilith.model.recommender.events import EventWeights
+from trilith.worker.metrics.verdict import OVERFITTED, unreliable
 from trilith.worker.stream.replay import FIRST_REPLAY
 
 if TYPE_CHECKING:

@@ -38,9 +38,9 @@ if TYPE_CHECKING:
 
     from trilith.api.model import Model
     from trilith.cluster.fleet.local.local_fleet import LocalInstance
-    from trilith.cluster.progress import RunProgress
     from trilith.job.plan import Plan
     from trilith.job.schema.job_file import LoadedJob
+    from trilith.worker.metrics.progress import RunProgress
 
     Events = Iterable[Mapping[str, Any]]
 

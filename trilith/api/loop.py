@@ -19,9 +19,9 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
     from trilith.api.iterable_events import IterableEvents
-    from trilith.cluster.progress import RunProgress
     from trilith.job.plan import Plan
     from trilith.worker.ledger import BatchObserver
+    from trilith.worker.metrics.progress import RunProgress
     from trilith.worker.metrics.progressive import ProgressiveMetrics
 
 _POLL_S = 0.02

@@ -37,7 +37,6 @@ from trilith.api.model_keys import (
 from trilith.api.progress_line import progress_line
 from trilith.base.clock import SystemClock
 from trilith.base.errors import SpecError
-from trilith.cluster.verdict import verdict_on
 from trilith.ingest.errors import RecordsError
 from trilith.job.opening.source import NoSource
 from trilith.job.planner import resolve
@@ -48,6 +47,7 @@ from trilith.serving.recommend.messages import recommend_request, similar_texts
 from trilith.tools.report import Run, render_page, run_page
 from trilith.tools.report.outcome import outcome
 from trilith.tools.stored_model import stored_checkpoint
+from trilith.worker.metrics.verdict import verdict_on
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence

@@ -20,9 +20,9 @@ if TYPE_CHECKING:
     from trilith.cluster.fleet.ray.cluster_run import ClusterRun
     from trilith.cluster.fleet.ray.report import JobResult
     from trilith.cluster.fleet.ray.shipping import JobText
-    from trilith.cluster.progress import RunProgress
     from trilith.job.plan import Plan
     from trilith.ps.store.resume import ResumeSpec
+    from trilith.worker.metrics.progress import RunProgress
 
 _PANEL = "On a Ray cluster"
 

@@ -11,13 +11,13 @@ from rich.text import Text
 from trilith.base import formatting
 from trilith.cli.output_files import write_output
 from trilith.cli.terminal.console import console
-from trilith.cluster.loop_figures import loop_figures, source_rows
-from trilith.cluster.verdict import (
+from trilith.job.model_recipe import recipe_text
+from trilith.worker.metrics.loop_figures import loop_figures, source_rows
+from trilith.worker.metrics.verdict import (
     HEADINGS,
     label_row,
 )
-from trilith.cluster.worker_skew import WorkerSkew
-from trilith.job.model_recipe import recipe_text
+from trilith.worker.metrics.worker_skew import WorkerSkew
 
 if TYPE_CHECKING:
     from pathlib import Path

@@ -15,11 +15,11 @@ from trilith.cli.output_files import check_not_input
 from trilith.cluster.errors import RunError
 
 if TYPE_CHECKING:
-    from trilith.cluster.progress import RunProgress
     from trilith.job import LoadedJob
     from trilith.job.plan import Plan
     from trilith.tools.scoring.progressive import ProgressivePredictions
     from trilith.worker.ledger import ScoreObserver
+    from trilith.worker.metrics.progress import RunProgress
 
 Predictions = Annotated[
     Path | None,

@@ -11,9 +11,9 @@ from trilith.cli.output_files import is_foreign, write_output
 from trilith.cluster.errors import RunError
 
 if TYPE_CHECKING:
-    from trilith.cluster.progress import RunProgress
     from trilith.job.plan import Plan
     from trilith.tools.report import Page
+    from trilith.worker.metrics.progress import RunProgress
     from trilith.worker.metrics.progressive import ProgressiveMetrics
 
 # The reports of all releases have this text near their start.

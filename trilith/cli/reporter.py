@@ -22,7 +22,7 @@ from trilith.base.jit.compilation import on_compile, task_progress
 from trilith.base.log_format import configure_logging, is_json, json_line
 from trilith.base.units import Routine
 from trilith.cli.terminal.console import console
-from trilith.cluster.loop_figures import loop_figures
+from trilith.worker.metrics.loop_figures import loop_figures
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping
@@ -31,7 +31,7 @@ if TYPE_CHECKING:
     from rich.live import Live
 
     from trilith.base.clock import Clock
-    from trilith.cluster.progress import RunProgress
+    from trilith.worker.metrics.progress import RunProgress
 
 _LINE_EVERY_S = 5.0
 # The width of a small terminal, minus room for the echoed ^C, which would otherwise wrap and move the panel.

@@ -20,12 +20,12 @@ if TYPE_CHECKING:
     from trilith.cli.signals import StopOnSignal
     from trilith.cluster.fleet.local.run import LocalRun
     from trilith.cluster.fleet.local.waiting import WaitingProcess
-    from trilith.cluster.progress import RunProgress
     from trilith.job import LoadedJob
     from trilith.job.plan import Plan
     from trilith.job.warmup import ProcessRole
     from trilith.ps.store.resume import ResumeSpec
     from trilith.worker.ledger import ScoreObserver
+    from trilith.worker.metrics.progress import RunProgress
 
 # The grace period for compilation after a signal. Cached kernels may finish loading within it.
 _POLL_S = 0.1

@@ -41,11 +41,11 @@ if TYPE_CHECKING:
 
     from trilith.cluster.errors import UnsavedError
     from trilith.cluster.fleet.local.run import LocalRun
-    from trilith.cluster.progress import RunProgress
     from trilith.ingest.errors import SourceError, UnusableDataError
     from trilith.ingest.stream.events import Source
     from trilith.job.plan import Plan
     from trilith.ps.store.resume import ResumeSpec
+    from trilith.worker.metrics.progress import RunProgress
 
 
 def train(

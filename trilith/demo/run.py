@@ -19,12 +19,12 @@ if TYPE_CHECKING:
 
     from trilith.api.loop import Loop
     from trilith.base.clock import Clock
-    from trilith.cluster.progress import RunProgress
     from trilith.demo.audit import Audit
     from trilith.demo.loop import Outage
     from trilith.demo.site import TimedResponse
     from trilith.job.plan import Plan
     from trilith.serving.replica.replica import SyncTotals
+    from trilith.worker.metrics.progress import RunProgress
     from trilith.worker.metrics.progressive import ProgressiveMetrics
 
 # Two minutes of event time pass per second, so the value of an hour's freshness shows after 30 s.

@@ -27,11 +27,11 @@ if TYPE_CHECKING:
     from trilith.cluster.admin.job_target import JobTarget
     from trilith.cluster.fleet.job_ports import Service
     from trilith.cluster.fleet.local.waiting import WaitingProcess
-    from trilith.cluster.progress import RunProgress
     from trilith.job.plan import Plan
     from trilith.ps.store.resume import ResumeSpec
     from trilith.worker.batch_loop import OpenStream
     from trilith.worker.ledger import BatchObserver, ScoreObserver
+    from trilith.worker.metrics.progress import RunProgress
     from trilith.worker.metrics.progressive import ProgressiveMetrics
 
 _PROGRESS_INTERVAL_S = 0.5

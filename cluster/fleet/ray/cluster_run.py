@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from trilith.base.clock import Clock
     from trilith.cluster.fleet.ray.report import JobPoll, JobResult
     from trilith.cluster.fleet.ray.shipping import Shipped
-    from trilith.cluster.progress import RunProgress
+    from trilith.worker.metrics.progress import RunProgress
 
 # The interval between polls, and the longer one after so many polls in which a job had no news.
 _POLL_S, _IDLE_POLL_S, _IDLE_POLLS = 0.25, 1.0, 8

@@ -9,9 +9,10 @@ import pytest
 from tests.simulation.threads import Lock
 from trilith.base.errors import FencedError, StoreUnavailableError
 from trilith.cluster.coordinator.context import Lifecycle
-from trilith.cluster.coordinator.history import HistoryProgress, HistorySwitch
+from trilith.cluster.coordinator.history import HistorySwitch
 from trilith.ingest.errors import SourceError
 from trilith.ingest.sources.passes import name_in_pass
+from trilith.worker.metrics.progress import HistoryProgress
 
 HISTORY = "history@300000000/a"
 FIRST_US, UNTIL_US = 100_000_000, 300_000_000

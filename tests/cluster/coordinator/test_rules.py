@@ -22,7 +22,6 @@ from trilith.base.errors import (
     StoreError,
     StoreUnavailableError,
 )
-from trilith.cluster.coordinator.history import HistoryProgress
 from trilith.cluster.coordinator.holds import Holds
 from trilith.cluster.coordinator.leadership import Leadership
 from trilith.cluster.coordinator.operation_tracker import NO_REPORTER, Operations
@@ -48,6 +47,7 @@ from trilith.ps.store.inventory import Inventory
 from trilith.ps.store.manifest import ShardChain
 from trilith.ps.store.serving_record import HeldModels, ServingRecord
 from trilith.ps.stream import EVENT_TIME
+from trilith.worker.metrics.progress import HistoryProgress
 
 
 def checkpoint(*reached, skips=None, event_ts_us=0):

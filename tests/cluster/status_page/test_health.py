@@ -9,7 +9,6 @@ import pytest
 from numpy.random import default_rng
 
 from tests.cluster.status_page.synthetic import half_an_hour, in_trouble, job_at
-from trilith.cluster.coordinator.history import HistoryProgress
 from trilith.cluster.coordinator.reports import GuardStatus, ServedModel, Trainer
 from trilith.cluster.status_page.health import problems_of
 from trilith.cluster.status_page.metrics import JobMetrics
@@ -17,6 +16,7 @@ from trilith.ingest.joiner.status import JoinStatus
 from trilith.ps.block.block import Cursor
 from trilith.serving.server.request_counts import RequestCounts
 from trilith.serving.server.served_models import ModelsReport, ModelStatus
+from trilith.worker.metrics.progress import HistoryProgress
 
 if TYPE_CHECKING:
     from collections.abc import Callable

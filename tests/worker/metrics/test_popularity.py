@@ -8,10 +8,10 @@ from typing import TYPE_CHECKING
 import numpy as np
 import pytest
 
-from trilith.cluster.verdict import verdict_on
 from trilith.worker.metrics.auc import exact_auc
 from trilith.worker.metrics.popularity import _CAPACITY, Popularity
 from trilith.worker.metrics.progressive import MetricsSpec, ProgressiveMetrics, carried_state
+from trilith.worker.metrics.verdict import verdict_on
 
 if TYPE_CHECKING:
     from trilith.worker.metrics.summary import PlainOrder

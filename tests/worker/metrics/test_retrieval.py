@@ -10,11 +10,11 @@ import numpy as np
 import pytest
 
 from trilith.cluster.coordinator.stream_state import summary_of
-from trilith.cluster.verdict import verdict_on
 from trilith.worker.errors import MetricsError
 from trilith.worker.metrics.distinct import DistinctCount
 from trilith.worker.metrics.progressive import MetricsSpec, ProgressiveMetrics
 from trilith.worker.metrics.retrieval import RetrievalSample
+from trilith.worker.metrics.verdict import verdict_on
 from trilith.worker.step import BatchResult
 
 SPEC = MetricsSpec(window_s=10, top_k=3, has_labels=False)

@@ -3,8 +3,8 @@
 import numpy as np
 import pytest
 
-from trilith.cluster.verdict import unreliable, verdict_on
 from trilith.worker.metrics.progressive import MetricsSpec, ProgressiveMetrics
+from trilith.worker.metrics.verdict import unreliable, verdict_on
 
 N = 6_000
 

@@ -11,16 +11,14 @@ import xxhash
 
 from trilith.api.inline.original_ids import OriginalIds
 from trilith.api.inline.past_tables import PastTables
-from trilith.cluster.diagnosis import underperformance
 from trilith.cluster.fleet.job_processes import worker_settings
-from trilith.cluster.progress import RunProgress
-from trilith.cluster.worker_skew import WorkerSkew
 from trilith.ingest.sources.parts import resume
 from trilith.ingest.sources.passes import pass_of, positions_in_all_passes
 from trilith.ingest.stream.events import recognise
 from trilith.job.model_recipe import recipe_facts
 from trilith.job.opening.source import NoSource
 from trilith.job.opening.stream import open_stream
+from trilith.job.training_setup import training_setup
 from trilith.ps.client import RoutingClient
 from trilith.ps.shard.shard import Shard
 from trilith.serving.predict.predictor import Predictor
@@ -32,6 +30,9 @@ from trilith.worker.assigned_stream import AssignedStream
 from trilith.worker.batch_loop import BatchLoop
 from trilith.worker.frozen_model import FrozenModel
 from trilith.worker.heartbeat import Assignment
+from trilith.worker.metrics.diagnosis import underperformance
+from trilith.worker.metrics.progress import RunProgress
+from trilith.worker.metrics.worker_skew import WorkerSkew
 from trilith.worker.quarantine import Quarantine
 from trilith.worker.stages import Stages
 
@@ -218,7 +219,7 @@ class InlineEngine:
             quarantined=ledger.quarantine.reasons,
             state="finished",
             underperformance=underperformance(
-                ledger.metrics, WorkerSkew(), plan, in_one_process=True
+                ledger.metrics, WorkerSkew(), training_setup(plan, in_one_process=True)
             ),
         )
 

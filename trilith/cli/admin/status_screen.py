@@ -22,9 +22,9 @@ from trilith.cli.reporter import loop_lines
 from trilith.cli.terminal.console import console
 from trilith.cluster.admin.errors import AdminTimeoutError, AdminUnreachableError
 from trilith.cluster.coordinator.reports import first_reasons
-from trilith.cluster.loop_figures import SOURCE_HEADINGS, source_rows
 from trilith.cluster.status_page.trainers import is_own_model_live
-from trilith.cluster.worker_skew import WorkerSkew
+from trilith.worker.metrics.loop_figures import SOURCE_HEADINGS, source_rows
+from trilith.worker.metrics.worker_skew import WorkerSkew
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence

@@ -6,11 +6,11 @@ from typing import TYPE_CHECKING
 
 from trilith.base import formatting
 from trilith.base.units import format_duration
-from trilith.cluster.verdict import Verdict
 from trilith.tools.backtest.methods import BaseRate
 from trilith.tools.compare.page import signed
 from trilith.tools.report import DataTable, Level, LineChart, Page, Plot, Series, Tile
 from trilith.tools.report.intervals import ConfidenceInterval, interval_chart
+from trilith.worker.metrics.verdict import Verdict
 
 if TYPE_CHECKING:
     from collections.abc import Sequence

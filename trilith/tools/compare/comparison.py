@@ -25,11 +25,11 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
 
     from trilith.base.clock import Clock
-    from trilith.cluster.progress import RunProgress
     from trilith.job.plan import Plan
     from trilith.tools.compare.blocks import Blocks
     from trilith.tools.compare.learner_processes import LearnerProcesses
     from trilith.tools.compare.trials import TrialProgress
+    from trilith.worker.metrics.progress import RunProgress
     from trilith.worker.metrics.progressive import ProgressiveMetrics
 
 

@@ -23,11 +23,11 @@ if TYPE_CHECKING:
 
     from trilith.base.arrays import F32, I64
     from trilith.base.clock import Clock
-    from trilith.cluster.progress import RunProgress
     from trilith.model.batch import Batch
     from trilith.tools.compare.early_stopping import TrialMonitor, TrialPruner
     from trilith.tools.compare.shared_batches import SharedTrialStream
     from trilith.tools.compare.trials import Trial
+    from trilith.worker.metrics.progress import RunProgress
     from trilith.worker.stream.micro_batch import MicroBatch
 
 # Predictions of small batches are buffered and summed in groups of this size.

@@ -7,12 +7,12 @@ from typing import TYPE_CHECKING
 import numpy as np
 
 from trilith.base import formatting
-from trilith.cluster.verdict import Verdict
 from trilith.model.assembly.event_time import OffsetClock
 from trilith.tools.compare.blocks import aligned
 from trilith.tools.report import DataTable, LineChart, Page, Plot, Series, Tile
 from trilith.tools.report.charts import Level
 from trilith.tools.report.intervals import MOST_INTERVALS, ConfidenceInterval, interval_chart
+from trilith.worker.metrics.verdict import Verdict
 
 if TYPE_CHECKING:
     from collections.abc import Sequence

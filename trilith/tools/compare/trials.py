@@ -6,9 +6,9 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
-    from trilith.cluster.progress import RunProgress
     from trilith.job.plan import Plan
     from trilith.tools.compare.blocks import Blocks
+    from trilith.worker.metrics.progress import RunProgress
     from trilith.worker.metrics.progressive import ProgressiveMetrics
 
 

@@ -7,7 +7,6 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 
 from trilith.base import formatting
-from trilith.cluster.verdict import Verdict
 from trilith.tools.load.open_loop import OK
 from trilith.tools.report import (
     SINCE_START,
@@ -19,6 +18,7 @@ from trilith.tools.report import (
     latency_chart,
     line_chart,
 )
+from trilith.worker.metrics.verdict import Verdict
 
 if TYPE_CHECKING:
     from collections.abc import Callable

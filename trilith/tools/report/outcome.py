@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-from trilith.cluster.loop_diagnosis import loop_problem
-from trilith.cluster.verdict import (
+from trilith.worker.metrics.loop_diagnosis import loop_problem
+from trilith.worker.metrics.verdict import (
     describe_freshness,
     describe_served,
     label_metrics,
@@ -14,7 +14,7 @@ from trilith.cluster.verdict import (
 )
 
 if TYPE_CHECKING:
-    from trilith.cluster.progress import RunProgress
+    from trilith.worker.metrics.progress import RunProgress
     from trilith.worker.metrics.progressive import ProgressiveMetrics
     from trilith.worker.metrics.summary import WindowSummary
 

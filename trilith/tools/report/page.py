@@ -13,8 +13,8 @@ from trilith.tools.report.charts import line_chart
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from trilith.cluster.verdict import Verdict
     from trilith.tools.report.charts import LineChart, Series
+    from trilith.worker.metrics.verdict import Verdict
 
 _MOST_ACROSS = 6
 _STYLES = ("palette.css", "uplot.css", "charts.css", "report.css")

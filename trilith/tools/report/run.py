@@ -5,11 +5,11 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
-from trilith.cluster.verdict import Verdict, verdict_on
 from trilith.worker.metrics.summary import together
+from trilith.worker.metrics.verdict import Verdict, verdict_on
 
 if TYPE_CHECKING:
-    from trilith.cluster.progress import RunProgress
+    from trilith.worker.metrics.progress import RunProgress
     from trilith.worker.metrics.progressive import ProgressiveMetrics
     from trilith.worker.metrics.summary import MetricSummary, WindowSummary
 

@@ -7,8 +7,11 @@ from typing import TYPE_CHECKING
 
 from trilith.base import formatting
 from trilith.base.units import format_duration
-from trilith.cluster.loop_figures import SOURCE_HEADINGS, loop_figures, source_rows
-from trilith.cluster.verdict import (
+from trilith.job.model_recipe import recipe_text
+from trilith.tools.report.page import DataTable, Page, Tile
+from trilith.tools.report.run_plots import run_plots
+from trilith.worker.metrics.loop_figures import SOURCE_HEADINGS, loop_figures, source_rows
+from trilith.worker.metrics.verdict import (
     CAPTION,
     HEADINGS,
     describe_freshness,
@@ -16,9 +19,6 @@ from trilith.cluster.verdict import (
     label_metrics,
     label_row,
 )
-from trilith.job.model_recipe import recipe_text
-from trilith.tools.report.page import DataTable, Page, Tile
-from trilith.tools.report.run_plots import run_plots
 
 if TYPE_CHECKING:
     from collections.abc import Mapping

@@ -14,8 +14,8 @@ from trilith.worker.metrics.traffic import Traffic, combined
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
-    from trilith.cluster.progress import RunProgress
     from trilith.tools.report.run import Point, Run
+    from trilith.worker.metrics.progress import RunProgress
     from trilith.worker.metrics.summary import MetricSummary
 
 SINCE_START = "seconds since the start"

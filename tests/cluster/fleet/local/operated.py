@@ -19,7 +19,6 @@ if TYPE_CHECKING:
     from tests.e2e.plans import Job
     from trilith.base.arrays import F32
     from trilith.cluster.coordinator.reports import Checkpoint
-    from trilith.cluster.progress import RunProgress
     from trilith.model.batch import Batch
     from trilith.ps.block.block import TableDelta
     from trilith.ps.store.manifest import Skips
@@ -27,6 +26,7 @@ if TYPE_CHECKING:
     from trilith.ps.stream import Positions
     from trilith.serving.replica.replica import Replica
     from trilith.serving.replica_process import ReplicaProcess
+    from trilith.worker.metrics.progress import RunProgress
     from trilith.worker.stream.micro_batch import MicroBatch
 
 _LONG_S = 200.0  # whole runs are waited for

@@ -30,7 +30,7 @@ if TYPE_CHECKING:
 
     from trilith.cluster.coordinator.reports import Checkpoint
     from trilith.cluster.fleet.local.run import LocalRun
-    from trilith.cluster.progress import RunProgress
+    from trilith.worker.metrics.progress import RunProgress
 
 pytestmark = pytest.mark.system
 

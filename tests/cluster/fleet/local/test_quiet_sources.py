@@ -19,8 +19,8 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
     from pathlib import Path
 
-    from trilith.cluster.progress import RunProgress
     from trilith.ingest.stream.events import EventChunk, Source
+    from trilith.worker.metrics.progress import RunProgress
 
 pytestmark = pytest.mark.system
 

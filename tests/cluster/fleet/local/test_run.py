@@ -24,13 +24,13 @@ if TYPE_CHECKING:
 
     from trilith.base.arrays import F32
     from trilith.base.clock import Clock
-    from trilith.cluster.progress import RunProgress
     from trilith.ingest.stream.events import EventChunk, Source
     from trilith.job.plan import Plan
     from trilith.model.batch import Batch
     from trilith.ps.block.block import TableDelta
     from trilith.ps.stream import Span
     from trilith.serving.replica_process import ReplicaProcess
+    from trilith.worker.metrics.progress import RunProgress
     from trilith.worker.stream.micro_batch import MicroBatch
 
 pytestmark = pytest.mark.system

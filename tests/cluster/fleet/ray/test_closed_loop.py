@@ -41,7 +41,7 @@ if TYPE_CHECKING:
     from ray.cluster_utils import Cluster
 
     from trilith.base.clock import Clock
-    from trilith.cluster.progress import RunProgress
+    from trilith.worker.metrics.progress import RunProgress
 
 __all__ = ["start"]
 

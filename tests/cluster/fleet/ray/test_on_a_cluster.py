@@ -62,7 +62,7 @@ if TYPE_CHECKING:
     from ray.cluster_utils import Cluster
 
     from trilith.cluster.fleet.ray.cluster_run import ClusterRun
-    from trilith.cluster.progress import RunProgress
+    from trilith.worker.metrics.progress import RunProgress
 
 pytestmark = pytest.mark.system
 

@@ -8,8 +8,8 @@ from typing import TYPE_CHECKING, Any
 
 from trilith.base import formatting
 from trilith.base.units import format_duration
-from trilith.cluster.loop_diagnosis import judge_loop
 from trilith.worker.metrics.heads import metrics_by_label
+from trilith.worker.metrics.loop_diagnosis import judge_loop
 from trilith.worker.metrics.summary import together
 
 if TYPE_CHECKING:

@@ -5,14 +5,12 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, NamedTuple
 
 from trilith.base import formatting
-from trilith.worker.grain import trains_per_example
 from trilith.worker.metrics.summary import together
 
 if TYPE_CHECKING:
-    from trilith.cluster.worker_skew import WorkerSkew
-    from trilith.job.plan import Plan
     from trilith.worker.metrics.progressive import ProgressiveMetrics
     from trilith.worker.metrics.summary import MetricSummary
+    from trilith.worker.metrics.worker_skew import WorkerSkew
 
 # A model must be worse for this long. A new one is often worse at first, and a single window may be unlucky.
 _LEAST_EXAMPLES, _LEAST_WINDOWS = 50_000, 3
@@ -32,8 +30,17 @@ class Underperformance(NamedTuple):
     cause: str
 
 
+class TrainingSetup(NamedTuple):
+    """The settings of a run that can explain a high loss."""
+
+    batch_size: int
+    limits_drift: bool
+    is_pipelined: bool
+    per_example_without_statistics: bool
+
+
 def underperformance(
-    metrics: ProgressiveMetrics, skew: WorkerSkew, plan: Plan, *, in_one_process: bool
+    metrics: ProgressiveMetrics, skew: WorkerSkew, setup: TrainingSetup
 ) -> Underperformance | None:
     """Return a report if the model's loss has stayed above the base-rate baseline, else None."""
     total, recent = metrics.totals(), []
@@ -50,24 +57,21 @@ def underperformance(
     text = f"The model's loss is {share - 1:.1%} above the base-rate baseline over the last {found.examples:,} examples"
     if is_floored:
         text = "The model was losing to the base-rate baseline, so train.floor shrank most of its predictions"
-    cause = _likely_cause(found, total.examples, skew, plan, in_one_process=in_one_process)
-    return Underperformance(text, cause)
+    return Underperformance(text, _likely_cause(found, metrics, skew, setup))
 
 
 def _likely_cause(
-    recent: MetricSummary, examples: int, skew: WorkerSkew, plan: Plan, *, in_one_process: bool
+    recent: MetricSummary, metrics: ProgressiveMetrics, skew: WorkerSkew, setup: TrainingSetup
 ) -> str:
-    train = plan.train
-    if skew.event_time_spread_s > _LARGE_SPREAD_S and (train.max_drift_s or skew.batches_behind):
+    if skew.event_time_spread_s > _LARGE_SPREAD_S and (setup.limits_drift or skew.batches_behind):
         return (
             f"the workers are {formatting.span(skew.event_time_spread_s)} apart in event time; "
             "lower train.max_drift, or look for a worker that hangs"
         )
-    in_flight = train.batch_size * skew.gradient_delay
-    is_pipelined = not in_one_process and plan.cluster.staleness > 1
-    if is_pipelined and in_flight > examples * _LARGE_DELAY_SHARE:
+    in_flight = setup.batch_size * skew.gradient_delay
+    if setup.is_pipelined and in_flight > metrics.totals().examples * _LARGE_DELAY_SHARE:
         return f"gradients are {skew.gradient_delay:.0f} batches old; lower cluster.staleness"
-    has_corrections = train.metrics.loop is not None and train.metrics.loop.pending_s
+    has_corrections = metrics.spec.loop is not None and metrics.spec.loop.pending_s
     if has_corrections and (recent.calibration or 0) > 1 + _MISCALIBRATED:
         return (
             "the loss includes negatives that later clicks corrected, which inflates it if clicks are "
@@ -78,8 +82,7 @@ def _likely_cause(
             f"the mean prediction is {recent.calibration:.2f} times the mean label; check whether the "
             "label rate has changed, and check train.initial_bias"
         )
-    by_example = trains_per_example(train.grain, len(plan.shards), is_local=in_one_process)
-    if by_example and plan.examples.features.statistics is None:
+    if setup.per_example_without_statistics:
         # See "Training example by example" in docs/concepts/parallel-training.md.
         return (
             "training example by example lets the weights of known IDs drift away from zero, where new IDs start; "

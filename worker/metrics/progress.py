@@ -2,18 +2,41 @@
 
 from __future__ import annotations
 
+import math
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Literal
 
-from trilith.cluster.worker_skew import WorkerSkew
+from trilith.worker.metrics.worker_skew import WorkerSkew
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
-    from trilith.cluster.coordinator.history import HistoryProgress
-    from trilith.cluster.diagnosis import Underperformance
-    from trilith.cluster.loop_diagnosis import LoopProblem
+    from trilith.worker.metrics.diagnosis import Underperformance
+    from trilith.worker.metrics.loop_diagnosis import LoopProblem
     from trilith.worker.metrics.retrieval import RetrievalSummary
+
+# The phase of a job that has not reached its live stream yet.
+CATCHING_UP = "catching up with history"
+
+
+@dataclass(frozen=True, slots=True)
+class HistoryProgress:
+    """The progress of the history stage. A field is None if it cannot be estimated yet.
+
+    `share` is the finished fraction of all passes, and `left_s` the estimated time until the live stream.
+    """
+
+    share: float | None
+    left_s: float | None
+
+    def __str__(self) -> str:
+        """Format as "catching up with history: 63 %, live in about 4 min"."""
+        text = CATCHING_UP
+        if self.share is not None:
+            text += f": {math.floor(100 * self.share)} %"
+        if self.left_s is not None:
+            text += f", live in about {_about(self.left_s)}"
+        return text
 
 
 @dataclass(frozen=True, slots=True)
@@ -89,3 +112,10 @@ class RunProgress:
     def stopped(self) -> bool:
         """Whether training was stopped before the end of the stream."""
         return self.state == "stopped"
+
+
+def _about(seconds: float) -> str:
+    for unit, length_s in (("d", 86_400), ("h", 3_600), ("min", 60)):
+        if seconds >= length_s:
+            return f"{math.ceil(seconds / length_s)} {unit}"
+    return f"{math.ceil(seconds)} s"

@@ -9,10 +9,11 @@ import pytest
 
 from tests.cluster.status_page.synthetic import job_at
 from tests.worker.counted import Page, Stream
-from trilith.cluster.diagnosis import underperformance
 from trilith.cluster.status_page.health import problems_of
-from trilith.cluster.worker_skew import WorkerSkew
+from trilith.job.training_setup import training_setup
+from trilith.worker.metrics.diagnosis import underperformance
 from trilith.worker.metrics.progressive import MetricsSpec, ProgressiveMetrics
+from trilith.worker.metrics.worker_skew import WorkerSkew
 
 HOUR = 10_000
 
@@ -49,7 +50,9 @@ GOOD, NOISY, OVERCONFIDENT, BIASED = (1, 0, 0), (0, 1, 0), (6, 0, 0), (1, 0, 2)
     ],
 )
 def test_only_a_lasting_and_current_loss_is_reported(hours, is_reported):
-    found = underperformance(measured(*hours), WorkerSkew(), plan(), in_one_process=True)
+    found = underperformance(
+        measured(*hours), WorkerSkew(), training_setup(plan(), in_one_process=True)
+    )
     assert (found is not None) == is_reported
 
 
@@ -65,12 +68,16 @@ def test_only_a_lasting_and_current_loss_is_reported(hours, is_reported):
     ],
 )
 def test_the_likely_cause_says_what_to_change(hour, skew, options, advice):
-    found = underperformance(measured(*[hour] * 6), skew, plan(**options), in_one_process=True)
+    found = underperformance(
+        measured(*[hour] * 6), skew, training_setup(plan(**options), in_one_process=True)
+    )
     assert advice in found.cause
 
 
 def test_a_job_on_a_cluster_is_also_told_to_train_in_batches():
-    found = underperformance(measured(*[NOISY] * 6), WorkerSkew(), plan(), in_one_process=False)
+    found = underperformance(
+        measured(*[NOISY] * 6), WorkerSkew(), training_setup(plan(), in_one_process=False)
+    )
     assert "train.grain: batch" in found.cause
 
 
@@ -78,8 +85,11 @@ def test_high_staleness_is_named_and_the_status_page_warns():
     pipelined = plan()
     pipelined = replace(pipelined, cluster=replace(pipelined.cluster, staleness=16))
     metrics, skew = measured(*[NOISY] * 6), WorkerSkew(16)
-    assert "staleness" not in underperformance(metrics, skew, pipelined, in_one_process=True).cause
-    found = underperformance(metrics, skew, pipelined, in_one_process=False)
+    assert (
+        "staleness"
+        not in underperformance(metrics, skew, training_setup(pipelined, in_one_process=True)).cause
+    )
+    found = underperformance(metrics, skew, training_setup(pipelined, in_one_process=False))
     assert "cluster.staleness" in found.cause
     job = replace(job_at(100, np.random.default_rng(1)), underperformance=found)
     [problem] = [one for one in problems_of(job) if one.kind == "quality"]

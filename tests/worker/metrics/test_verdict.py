@@ -8,9 +8,9 @@ import numpy as np
 import pytest
 
 from trilith.base.formatting import seconds
-from trilith.cluster.verdict import judge, latest_half
 from trilith.worker.metrics.progressive import MetricsSpec, ProgressiveMetrics
 from trilith.worker.metrics.summary import together
+from trilith.worker.metrics.verdict import judge, latest_half
 
 HOUR_US = 3_600_000_000
 
