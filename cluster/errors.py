@@ -7,13 +7,14 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from trilith._moved import forward
+from trilith.base.errors import OperationalError, TemporaryError
 from trilith.job.errors import ClusterError
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
 
-class RunError(ClusterError):
+class RunError(ClusterError, OperationalError):
     """A run failed before it finished."""
 
 
@@ -21,7 +22,7 @@ class UnsavedError(RunError):
     """A run could not save its last updates. The next run trains again on the unsaved records."""
 
 
-class ClusterUnreachableError(ClusterError):
+class ClusterUnreachableError(ClusterError, TemporaryError):
     """No Ray cluster responded at the address before the timeout."""
 
     def __init__(self, address: str, why: str) -> None:
@@ -41,7 +42,7 @@ class NodeFault:
         return f"{self.node}: {self.message}"
 
 
-class UnfitNodesError(ClusterError):
+class UnfitNodesError(ClusterError, OperationalError):
     """Some cluster nodes cannot run the job, so nothing was started."""
 
     def __init__(self, faults: Sequence[NodeFault]) -> None:
@@ -50,7 +51,7 @@ class UnfitNodesError(ClusterError):
         super().__init__(f"the cluster cannot run this job; nothing was started:\n{listed}")
 
 
-class ClusterTooSmallError(ClusterError):
+class ClusterTooSmallError(ClusterError, OperationalError):
     """The cluster lacks free resources for the job's processes. None of them is left running.
 
     wanted: One line per process that could not be placed.
@@ -95,7 +96,7 @@ class ProcessStartError(RunError):
         super().__init__(f"{process} did not start: {why}")
 
 
-class JobRunningError(ClusterError):
+class JobRunningError(ClusterError, OperationalError):
     """A job with the same name is already running on the cluster."""
 
     def __init__(self, job: str, difference: str) -> None:
@@ -108,7 +109,7 @@ class JobRunningError(ClusterError):
         )
 
 
-class NotReplacedError(ClusterError):
+class NotReplacedError(ClusterError, OperationalError):
     """A new run cannot replace the running job, which continues unchanged."""
 
     def __init__(self, job: str, why: str) -> None:
@@ -125,7 +126,7 @@ class ReplacedError(RunError):
         super().__init__(f"this run of job {job} has ended because another command replaced it")
 
 
-class JobNotRunningError(ClusterError):
+class JobNotRunningError(ClusterError, OperationalError):
     """No job with the given name is running on the cluster."""
 
     def __init__(self, job: str) -> None:

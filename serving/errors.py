@@ -2,24 +2,24 @@
 
 from __future__ import annotations
 
-from trilith.base.errors import PortableError
+from trilith.base.errors import ArgumentError, OperationalError, TemporaryError, TrilithError
 
 
-class ServingError(PortableError):
+class ServingError(TrilithError):
     """The base class of serving errors. `code` is the gRPC status name for a request that fails with it."""
 
     code = "INTERNAL"
 
 
-class ConfigError(ServingError):
+class ConfigError(ServingError, ArgumentError):
     """A serving setting is invalid."""
 
 
-class ServerStartError(ServingError):
+class ServerStartError(ServingError, OperationalError):
     """The server could not start listening, for example because its address or certificate is unusable."""
 
 
-class BadRequestError(ServingError):
+class BadRequestError(ServingError, ArgumentError):
     """A request is invalid."""
 
     code = "INVALID_ARGUMENT"
@@ -39,7 +39,7 @@ class FeatureValueError(BadRequestError):
         super().__init__(f"feature {feature!r}{where}: {reason}")
 
 
-class NotReadyError(ServingError):
+class NotReadyError(ServingError, TemporaryError):
     """The replica has not loaded the whole model yet. Wait, or try another replica."""
 
     code = "UNAVAILABLE"
@@ -49,19 +49,19 @@ class PartAwayError(NotReadyError):
     """A request needs embeddings from other servers of a partitioned model, but none of them is reachable."""
 
 
-class PartBusyError(ServingError):
+class PartBusyError(ServingError, TemporaryError):
     """The servers that hold a partition of the model are overloaded. Reduce the load, or start more of them."""
 
     code = "RESOURCE_EXHAUSTED"
 
 
-class ExplainBusyError(ServingError):
+class ExplainBusyError(ServingError, TemporaryError):
     """Too many Explain requests are queued. Send fewer at a time."""
 
     code = "RESOURCE_EXHAUSTED"
 
 
-class WrongModelError(ServingError):
+class WrongModelError(ServingError, ArgumentError):
     """A request names a model that this server does not serve."""
 
     code = "NOT_FOUND"
@@ -72,7 +72,7 @@ class WrongModelError(ServingError):
         super().__init__(f"this server has no model {requested!r}; it serves {served}")
 
 
-class TooLateError(ServingError):
+class TooLateError(ServingError, TemporaryError):
     """The client disconnected, or its deadline passed before the response was ready."""
 
     code = "DEADLINE_EXCEEDED"
@@ -83,7 +83,7 @@ class TooLateError(ServingError):
         )
 
 
-class IncidentError(ServingError):
+class IncidentError(ServingError, OperationalError):
     """An unexpected server error. The details are in the server's log under the incident ID."""
 
     def __init__(self, incident: str) -> None:
@@ -93,7 +93,7 @@ class IncidentError(ServingError):
         )
 
 
-class PredictError(ServingError):
+class PredictError(ServingError, OperationalError):
     """A client request failed. `target` is the last server tried, and `status` the gRPC status name."""
 
     status = "UNKNOWN"
@@ -103,29 +103,29 @@ class PredictError(ServingError):
         super().__init__(reason if target is None else f"{target}: {reason}")
 
 
-class RequestRefusedError(PredictError):
+class RequestRefusedError(PredictError, ArgumentError):
     """The server rejected the request as invalid. Fix it before sending it again."""
 
     status = "INVALID_ARGUMENT"
 
 
-class TooLargeError(PredictError):
+class TooLargeError(PredictError, ArgumentError):
     """The request exceeds the server's size limit. Split it into smaller requests."""
 
 
-class BusyError(PredictError):
+class BusyError(PredictError, TemporaryError):
     """All servers that were tried are overloaded. Reduce the load, or start more servers."""
 
     status = "RESOURCE_EXHAUSTED"
 
 
-class NoReplicaError(PredictError):
+class NoReplicaError(PredictError, TemporaryError):
     """No ready server could be reached. Check that one is running, then try again."""
 
     status = "UNAVAILABLE"
 
 
-class PredictTimeoutError(PredictError):
+class PredictTimeoutError(PredictError, TemporaryError):
     """No response arrived within the deadline. Raise the timeout, or send fewer candidates per request."""
 
     status = "DEADLINE_EXCEEDED"

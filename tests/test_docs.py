@@ -110,6 +110,17 @@ def test_every_name_that_a_program_imports_is_there(page: Path) -> None:
                 assert [one.name for one in node.names if not hasattr(module, one.name)] == []
 
 
+EXAMPLES = sorted(
+    path.relative_to(ROOT) for end in ("py", "ipynb") for path in ROOT.glob(f"examples/*.{end}")
+)
+
+
+@pytest.mark.parametrize("page", [*PAGES, *EXAMPLES], ids=str)
+def test_the_manual_and_the_examples_import_no_internal_module(page: Path) -> None:
+    modules = re.findall(r"\b(?:from|import) trilith\.([\w.]+)", text_of(page))
+    assert set(modules) <= {"river", "sklearn", "torch"}
+
+
 def unknown_keys(value: Any, schema: Mapping[str, Any], definitions: Mapping[str, Any]) -> set[str]:
     """Keys of a part of a job file that the schema does not know there."""
 

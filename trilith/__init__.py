@@ -4,137 +4,86 @@ The modules trilith.sklearn, trilith.river and trilith.torch need the extras of 
 
 Interface: `Model` trains and predicts on tables and records, and `load` opens a stored model. `Job` trains and
 serves a model, `Loop` is a running job, and `Client` connects to a remote job. The docstrings of these classes have
-examples. Their errors derive from `TrilithError`.
+examples. `PredictClient` and `EventsClient` each call one service. All errors derive from `TrilithError`.
 `synthetic_clicks` generates example data.
 """
 
 import sys
+from functools import cache
 from typing import TYPE_CHECKING
 
 from trilith._moved import MovedModules
 
+# This block is the only list of public names. Type checkers read it, and __getattr__ runs each import on first
+# use, so that subpackages load independently.
 if TYPE_CHECKING:
-    from trilith.api.client import Client
-    from trilith.api.datasets import synthetic_clicks
-    from trilith.api.errors import DataWarning, NotFittedError
-    from trilith.api.job import Job
-    from trilith.api.loop import Loop
-    from trilith.api.model import Model, load
-    from trilith.base.errors import (
-        IncompatibleModelError,
-        NoCheckpointError,
-        SpecError,
-        StoreError,
-        StoreInUseError,
-        TrilithError,
-    )
-    from trilith.base.rpc.tls import Tls
-    from trilith.ingest.errors import (
-        RecordsError,
-        SinkError,
-        SourceError,
-        SourceSpecError,
-        UnusableDataError,
-    )
-    from trilith.job.errors import JobFileError
-    from trilith.model.errors import FeatureError, MissingExtraError
-    from trilith.model.models.torch_module import ModuleInputs, ModuleShapes
-    from trilith.serving.errors import PredictError
-    from trilith.serving.exploration.policies import (
-        EpsilonGreedy,
-        Explore,
-        Optimistic,
-        Slate,
-        Thompson,
-        Ucb,
-    )
-    from trilith.serving.prediction import Prediction
-    from trilith.serving.recommend.messages import Between, Not, Recommendation
+    from trilith.api.client import Client as Client
+    from trilith.api.datasets import synthetic_clicks as synthetic_clicks
+    from trilith.api.errors import DataWarning as DataWarning
+    from trilith.api.errors import NotFittedError as NotFittedError
+    from trilith.api.job import Job as Job
+    from trilith.api.loop import Loop as Loop
+    from trilith.api.model import Model as Model
+    from trilith.api.model import load as load
+    from trilith.base.errors import ArgumentError as ArgumentError
+    from trilith.base.errors import DataError as DataError
+    from trilith.base.errors import IncompatibleModelError as IncompatibleModelError
+    from trilith.base.errors import NoCheckpointError as NoCheckpointError
+    from trilith.base.errors import NonFiniteGradientError as NonFiniteGradientError
+    from trilith.base.errors import OperationalError as OperationalError
+    from trilith.base.errors import SpecError as SpecError
+    from trilith.base.errors import StoreError as StoreError
+    from trilith.base.errors import StoreInUseError as StoreInUseError
+    from trilith.base.errors import TemporaryError as TemporaryError
+    from trilith.base.errors import TrilithError as TrilithError
+    from trilith.base.rpc.tls import Tls as Tls
+    from trilith.cluster.admin.client import replicas_from_admin as replicas_from_admin
+    from trilith.cluster.admin.replica_addresses import replicas_from_store as replicas_from_store
+    from trilith.ingest.errors import AppendError as AppendError
+    from trilith.ingest.errors import RecordsError as RecordsError
+    from trilith.ingest.errors import SinkError as SinkError
+    from trilith.ingest.errors import SourceError as SourceError
+    from trilith.ingest.errors import SourceSpecError as SourceSpecError
+    from trilith.ingest.errors import UnusableDataError as UnusableDataError
+    from trilith.ingest.events_service.client import EventsClient as EventsClient
+    from trilith.job.errors import JobFileError as JobFileError
+    from trilith.model.errors import FeatureError as FeatureError
+    from trilith.model.errors import MissingExtraError as MissingExtraError
+    from trilith.model.models.torch_module import ModuleInputs as ModuleInputs
+    from trilith.model.models.torch_module import ModuleShapes as ModuleShapes
+    from trilith.serving.client import PredictClient as PredictClient
+    from trilith.serving.errors import BadRequestError as BadRequestError
+    from trilith.serving.errors import BusyError as BusyError
+    from trilith.serving.errors import PredictError as PredictError
+    from trilith.serving.exploration.policies import EpsilonGreedy as EpsilonGreedy
+    from trilith.serving.exploration.policies import Explore as Explore
+    from trilith.serving.exploration.policies import Optimistic as Optimistic
+    from trilith.serving.exploration.policies import Slate as Slate
+    from trilith.serving.exploration.policies import Thompson as Thompson
+    from trilith.serving.exploration.policies import Ucb as Ucb
+    from trilith.serving.prediction import Prediction as Prediction
+    from trilith.serving.recommend.messages import Between as Between
+    from trilith.serving.recommend.messages import Not as Not
+    from trilith.serving.recommend.messages import Recommendation as Recommendation
 
     __version__: str
 
-__all__ = [
-    "Between",
-    "Client",
-    "DataWarning",
-    "EpsilonGreedy",
-    "Explore",
-    "FeatureError",
-    "IncompatibleModelError",
-    "Job",
-    "JobFileError",
-    "Loop",
-    "MissingExtraError",
-    "Model",
-    "ModuleInputs",
-    "ModuleShapes",
-    "NoCheckpointError",
-    "Not",
-    "NotFittedError",
-    "Optimistic",
-    "PredictError",
-    "Prediction",
-    "Recommendation",
-    "RecordsError",
-    "SinkError",
-    "Slate",
-    "SourceError",
-    "SourceSpecError",
-    "SpecError",
-    "StoreError",
-    "StoreInUseError",
-    "Thompson",
-    "Tls",
-    "TrilithError",
-    "Ucb",
-    "UnusableDataError",
-    "load",
-    "synthetic_clicks",
-]
-
-# The module that defines each name. Names are imported lazily, so that subpackages load independently.
-_HOMES = {
-    "Between": "trilith.serving.recommend.messages",
-    "Client": "trilith.api.client",
-    "DataWarning": "trilith.api.errors",
-    "EpsilonGreedy": "trilith.serving.exploration.policies",
-    "Explore": "trilith.serving.exploration.policies",
-    "FeatureError": "trilith.model.errors",
-    "IncompatibleModelError": "trilith.base.errors",
-    "Job": "trilith.api.job",
-    "JobFileError": "trilith.job.errors",
-    "Loop": "trilith.api.loop",
-    "MissingExtraError": "trilith.model.errors",
-    "Model": "trilith.api.model",
-    "ModuleInputs": "trilith.model.models.torch_module",
-    "ModuleShapes": "trilith.model.models.torch_module",
-    "NoCheckpointError": "trilith.base.errors",
-    "Not": "trilith.serving.recommend.messages",
-    "NotFittedError": "trilith.api.errors",
-    "Optimistic": "trilith.serving.exploration.policies",
-    "PredictError": "trilith.serving.errors",
-    "Prediction": "trilith.serving.prediction",
-    "Recommendation": "trilith.serving.recommend.messages",
-    "RecordsError": "trilith.ingest.errors",
-    "SinkError": "trilith.ingest.errors",
-    "SourceError": "trilith.ingest.errors",
-    "SourceSpecError": "trilith.ingest.errors",
-    "Slate": "trilith.serving.exploration.policies",
-    "SpecError": "trilith.base.errors",
-    "StoreError": "trilith.base.errors",
-    "StoreInUseError": "trilith.base.errors",
-    "Thompson": "trilith.serving.exploration.policies",
-    "Tls": "trilith.base.rpc.tls",
-    "TrilithError": "trilith.base.errors",
-    "Ucb": "trilith.serving.exploration.policies",
-    "UnusableDataError": "trilith.ingest.errors",
-    "load": "trilith.api.model",
-    "synthetic_clicks": "trilith.api.datasets",
-}
 # Modules that need an extra.
 _MODULES = ("river", "sklearn", "torch")
 
 sys.meta_path.insert(0, MovedModules())
+
+
+@cache
+def _public_names() -> dict[str, str]:
+    """Return the module that defines each public name, according to the TYPE_CHECKING block above."""
+    import ast
+    from pathlib import Path
+
+    statements = ast.parse(Path(__file__).read_bytes()).body
+    [block] = (node.body for node in statements if isinstance(node, ast.If))
+    imports = (node for node in block if isinstance(node, ast.ImportFrom))
+    return {alias.name: str(node.module) for node in imports for alias in node.names}
 
 
 def __getattr__(name: str) -> object:
@@ -142,12 +91,14 @@ def __getattr__(name: str) -> object:
 
     if name == "__version__":
         return import_module("trilith.versioning").running().version
+    if name == "__all__":
+        return sorted(_public_names())
     if name in _MODULES:
         return import_module(f"trilith.{name}")
-    if name not in _HOMES:
+    if name not in _public_names():
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    return getattr(import_module(_HOMES[name]), name)
+    return getattr(import_module(_public_names()[name]), name)
 
 
 def __dir__() -> list[str]:
-    return [*__all__, "__version__"]
+    return [*_public_names(), "__version__"]

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
+from trilith.base.errors import OperationalError
 from trilith.ingest.errors import WorkerError
 from trilith.ingest.stream.events import close_stream
 from trilith.ps.shard.alignment import Report, Window
@@ -30,7 +31,7 @@ _READER_WAIT_S, _TRAINER_WAIT_S = 0.25, 0.05
 _REPORT_EVERY_S = 1.0
 
 
-class LeftBehindError(WorkerError):
+class LeftBehindError(WorkerError, OperationalError):
     """The worker lagged, so its statistics may include future events. It must reread the batch."""
 
 

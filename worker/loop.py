@@ -9,10 +9,10 @@ from typing import TYPE_CHECKING
 from trilith.base.errors import (
     CorruptMessageError,
     NotLeadingError,
-    PortableError,
     PositionGapError,
     ShardUnavailableError,
     StaleGenerationError,
+    TrilithError,
 )
 from trilith.worker.assigned_stream import AssignedStream
 from trilith.worker.batch_loop import BatchLoop
@@ -307,7 +307,7 @@ class WorkerLoop:
 
     def _fail(self, error: Exception) -> None:
         # The heartbeat's receiver reports expected errors. Any other error is a bug.
-        is_known = isinstance(error, PortableError)
+        is_known = isinstance(error, TrilithError)
         logger.log(
             logging.INFO if is_known else logging.ERROR,
             "worker %d failed: %s",

@@ -337,7 +337,7 @@ class AdminClient(Closing):
         )
 
 
-def from_admin(
+def replicas_from_admin(
     address: str,
     token: str | Path | None = None,
     *,
@@ -370,3 +370,7 @@ def from_admin(
         return ask(last)
 
     return ready_replicas
+
+
+# The name in earlier releases.
+from_admin = replicas_from_admin

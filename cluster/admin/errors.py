@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from trilith.base.errors import PsError
+from trilith.base.errors import OperationalError, PsError, TemporaryError
 
 
-class AdminError(PsError):
+class AdminError(PsError, OperationalError):
     """A failed call to a job's admin service. `target` is the job's host:port."""
 
     def __init__(self, target: str, reason: str) -> None:
@@ -14,7 +14,7 @@ class AdminError(PsError):
         super().__init__(f"{target}: {reason}")
 
 
-class AdminUnreachableError(AdminError):
+class AdminUnreachableError(AdminError, TemporaryError):
     """The job cannot be reached. Check that it is running, and check host, port and TLS settings."""
 
 
@@ -22,7 +22,7 @@ class AdminRefusedError(AdminError):
     """The job requires a token, or rejected the given token."""
 
 
-class AdminTimeoutError(AdminError):
+class AdminTimeoutError(AdminError, TemporaryError):
     """The job did not respond in time. An operation that has started continues in the job."""
 
 
@@ -30,5 +30,5 @@ class AdminFaultError(AdminError):
     """The call failed inside the job. The job's log has details under the ID in the message."""
 
 
-class AdminStartError(PsError):
+class AdminStartError(PsError, OperationalError):
     """The admin service could not start because its address or certificate is unusable."""

@@ -18,7 +18,9 @@ if TYPE_CHECKING:
 logger = logging.getLogger(__name__)
 
 
-def from_store(url: str | Path, *, timeout_s: float = 5.0) -> Callable[[], tuple[str, ...]]:
+def replicas_from_store(
+    url: str | Path, *, timeout_s: float = 5.0
+) -> Callable[[], tuple[str, ...]]:
     """Return a function that reads host:port of a cluster job's replicas from its store, for PredictClient.
 
     The function returns the replicas that were last known to be ready, also while the coordinator is down.
@@ -36,6 +38,10 @@ def from_store(url: str | Path, *, timeout_s: float = 5.0) -> Callable[[], tuple
             ) from error
 
     return replicas
+
+
+# The name in earlier releases.
+from_store = replicas_from_store
 
 
 class AddressWriter:

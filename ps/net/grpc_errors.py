@@ -11,18 +11,8 @@ from typing import TYPE_CHECKING
 
 import grpc
 
-import trilith.base.errors
-from trilith.base.errors import (
-    CorruptBlockError,
-    CorruptFileError,
-    JobBusyError,
-    NoCheckpointError,
-    PsError,
-    ShapeError,
-    SpecError,
-    StoreUnavailableError,
-    UnknownTableError,
-)
+from trilith.base import errors
+from trilith.base.errors import PsError
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -31,21 +21,18 @@ KIND_KEY = "trilith-error"
 FACTS_KEY = "trilith-facts-bin"
 
 # The gRPC status code for each exception class. The first match applies.
-_CODES: tuple[tuple[type[PsError], grpc.StatusCode], ...] = (
-    (UnknownTableError, grpc.StatusCode.NOT_FOUND),
-    (NoCheckpointError, grpc.StatusCode.NOT_FOUND),
-    (SpecError, grpc.StatusCode.INVALID_ARGUMENT),
-    (ShapeError, grpc.StatusCode.INVALID_ARGUMENT),
-    (JobBusyError, grpc.StatusCode.ABORTED),
-    (CorruptFileError, grpc.StatusCode.DATA_LOSS),
-    (CorruptBlockError, grpc.StatusCode.DATA_LOSS),
-    (StoreUnavailableError, grpc.StatusCode.UNAVAILABLE),
+_CODES = (
+    ((errors.UnknownTableError, errors.NoCheckpointError), grpc.StatusCode.NOT_FOUND),
+    ((errors.SpecError, errors.ShapeError), grpc.StatusCode.INVALID_ARGUMENT),
+    ((errors.CorruptFileError, errors.CorruptBlockError), grpc.StatusCode.DATA_LOSS),
+    (errors.JobBusyError, grpc.StatusCode.ABORTED),
+    (errors.StoreUnavailableError, grpc.StatusCode.UNAVAILABLE),
     (PsError, grpc.StatusCode.FAILED_PRECONDITION),
 )
 
 KINDS: Mapping[str, type[PsError]] = {
     name: kind
-    for name, kind in vars(trilith.base.errors).items()
+    for name, kind in vars(errors).items()
     if isinstance(kind, type) and issubclass(kind, PsError)
 }
 

@@ -48,7 +48,7 @@ class PredictClient(ServiceClient):
         """Create a client. Raises ConfigError without targets, or SpecError for a bad token or TLS file.
 
         targets: One or more host:port addresses (a list or comma-separated), or a function that returns them
-            (cluster.admin.client.from_admin). The function is called every refresh_s, and if all servers
+            (trilith.replicas_from_admin). The function is called every refresh_s, and if all servers
             fail.
         timeout_s: The deadline for a request, including retries. rng: The source of backoff jitter.
         hedge_after_s: Also send the request to a second server after this delay; the first response wins.

@@ -19,7 +19,7 @@ import pyarrow.types as pt
 import xxhash
 
 from trilith.base.clock import SystemClock
-from trilith.base.errors import PortableError
+from trilith.base.errors import TrilithError
 from trilith.base.stopwatch import Stopwatch
 from trilith.model.columns.arrow import take
 from trilith.model.columns.packed import members_of, pack
@@ -304,7 +304,7 @@ class ImpressionLog:
 
 def _log_failure(error: Exception) -> None:
     message = "cannot write impressions: %s. The job's status counts any that are lost"
-    is_expected = isinstance(error, OSError | PortableError)
+    is_expected = isinstance(error, OSError | TrilithError)
     logger.error(message, error, exc_info=None if is_expected else error)
 
 

@@ -50,7 +50,7 @@ class PredictDecoder:
         if (expected := self._expected) is None:
             return None
         layout, decoder = expected
-        with suppress(msgspec.DecodeError, ValueError, RecursionError):
+        try:
             check_containers(body)
             requested = decoder.decode(body)
             context, candidates = as_mapping(requested.context), requested.candidates
@@ -59,6 +59,10 @@ class PredictDecoder:
             columns = zip(*map(msgspec.structs.astuple, candidates), strict=True)
             if request := columnar_request(context, zip(layout, columns, strict=True)):
                 return requested, request
+        except BadRequestError:
+            raise
+        except (msgspec.DecodeError, ValueError, RecursionError):
+            return None
         return None
 
     def _in_general(self, body: bytes) -> tuple[plain.PredictRequest, pb.PredictRequest]:

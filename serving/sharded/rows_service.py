@@ -9,7 +9,6 @@ from typing import TYPE_CHECKING
 import grpc
 import numpy as np
 
-from trilith.base.errors import UnknownTableError
 from trilith.base.rpc.grpc_server import GrpcServer, GrpcSettings
 from trilith.base.rpc.metadata import abort
 from trilith.serving import rows_pb2 as pb
@@ -54,7 +53,7 @@ class RowsService(pb_grpc.RowsServicer):
             return self._read(request)
         except NotReadyError as error:
             abort(context, grpc.StatusCode.UNAVAILABLE, str(error))
-        except (UnknownTableError, ValueError) as error:
+        except ValueError as error:  # including UnknownTableError
             abort(context, grpc.StatusCode.INVALID_ARGUMENT, str(error))
         except Exception:
             incident = uuid.uuid4().hex

@@ -241,6 +241,28 @@ def test_drawn_negatives_and_a_warm_start(tmp_path):
     )
 
 
+@pytest.mark.parametrize(
+    ("arguments", "error"),
+    [
+        ({"shufle": True}, trilith.SpecError),
+        ({"dim": -1}, trilith.JobFileError),
+        ({"label": "no such column"}, trilith.SourceSpecError),
+    ],
+)
+def test_a_wrong_argument_is_a_value_error(arguments, error):
+    with pytest.raises(error) as caught:
+        model_of(**arguments).fit(clicks(100))
+    assert isinstance(caught.value, trilith.ArgumentError)
+    assert isinstance(caught.value, ValueError)
+
+
+def test_a_star_import_gives_all_public_names():
+    names = {}
+    exec("from trilith import *", names)  # noqa: S102
+    assert names.keys() - {"__builtins__"} == set(dir(trilith)) - {"__version__"}
+    assert {"PredictClient", "EventsClient", "BadRequestError", "replicas_from_store"} <= {*names}
+
+
 def test_the_package_shows_its_names_and_its_version():
     assert {"Model", "load", "JobFileError", "__version__"} <= set(dir(trilith))
     assert "sys" not in dir(trilith)

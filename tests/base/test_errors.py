@@ -1,33 +1,37 @@
-"""Errors keep their class, message and facts from one process to another."""
+"""Errors belong to groups, and keep their class, message and attributes from one process to another."""
 
 from __future__ import annotations
 
 import inspect
 import pickle
+import re
 from http import HTTPStatus
+from importlib import import_module
+from pathlib import Path
 from typing import Any
 
 import pytest
 
-import trilith.cluster.admin.errors
 import trilith.cluster.errors
 import trilith.ingest.errors
 import trilith.job.errors
-import trilith.model.errors
-import trilith.serving.errors
-import trilith.worker.errors
-from trilith.base.errors import PortableError
+from trilith import ArgumentError, DataError, OperationalError, TrilithError
 
-# They are found as subclasses, once their modules are there.
-_MODULES = (
-    trilith.cluster.errors,
-    trilith.model.errors,
-    trilith.job.errors,
-    trilith.worker.errors,
-    trilith.cluster.admin.errors,
-    trilith.serving.errors,
-    trilith.ingest.errors,
-)
+# Errors are found as subclasses, so the modules that define them must be loaded.
+for _module in (
+    *("api.errors", "cluster.admin.errors", "model.errors", "serving.errors", "worker.errors"),
+    *(
+        "base.jit.kernel_folder",
+        "base.rpc.http_calls",
+        "base.rpc.listening",
+        "cli.admin.exit_codes",
+    ),
+    *("ingest.events_service.relay", "ingest.kafka.decoding", "ingest.kafka.registry"),
+    *("ingest.sources.files", "tools.backtest.schedule", "tools.init.errors", "worker.alignment"),
+):
+    import_module(f"trilith.{_module}")
+
+MANUAL = Path(__file__).parents[2] / "docs/tutorials/python.md"
 
 _FACTS: dict[str, Any] = {
     "str": "text",
@@ -49,14 +53,14 @@ _FACTS: dict[str, Any] = {
 }
 
 
-def every_class(base: type[PortableError] = PortableError) -> list[type[PortableError]]:
+def every_class(base: type[TrilithError] = TrilithError) -> list[type[TrilithError]]:
     found = []
     for one in base.__subclasses__():
         found += [one, *every_class(one)]
     return sorted(set(found), key=lambda one: (one.__module__, one.__name__))
 
 
-def synthetic(kind: type[PortableError]) -> PortableError:
+def synthetic(kind: type[TrilithError]) -> TrilithError:
     if kind.__init__ is Exception.__init__:
         return kind("what to do")
     parameters = [*inspect.signature(kind.__init__).parameters.values()][1:]
@@ -67,9 +71,33 @@ def synthetic(kind: type[PortableError]) -> PortableError:
 
 
 @pytest.mark.parametrize("kind", every_class(), ids=lambda kind: kind.__name__)
-def test_an_error_is_the_same_after_pickling(kind: type[PortableError]) -> None:
+def test_an_error_is_the_same_after_pickling(kind: type[TrilithError]) -> None:
     error = synthetic(kind)
     found = pickle.loads(pickle.dumps(error))  # noqa: S301
     assert type(found) is kind
     assert str(found) == str(error)
     assert vars(found) == vars(error)
+
+
+def test_every_specific_error_belongs_to_a_group() -> None:
+    groups = (ArgumentError, DataError, OperationalError)
+    public = [kind for kind in every_class() if not kind.__name__.startswith("_")]
+    ungrouped = {kind.__name__ for kind in public if not issubclass(kind, groups)}
+    components = {"PsError", "ModelError", "WorkerError", "ServingError", "ClusterError"}
+    # An HttpError carries any status, and never leaves its server.
+    assert ungrouped == {*components, "HttpError"}
+    for kind in public:
+        assert issubclass(kind, ValueError) == issubclass(kind, ArgumentError)
+        assert not (issubclass(kind, ArgumentError) and issubclass(kind, DataError))
+
+
+def test_the_tree_in_the_manual_matches_the_exported_errors() -> None:
+    tree = re.findall(r"^([│├└─ ]*)((?:\w+Error(?:, )?)+)", MANUAL.read_text("utf-8"), re.MULTILINE)
+    parents: dict[int, type] = {-4: Exception}
+    shown = set()
+    for indent, names in tree:
+        for name in names.split(", "):
+            parents[len(indent)] = getattr(trilith, name)
+            assert issubclass(parents[len(indent)], parents[len(indent) - 4]), name
+            shown.add(name)
+    assert shown == {name for name in trilith.__all__ if name.endswith("Error")}

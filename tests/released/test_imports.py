@@ -60,6 +60,7 @@ def test_a_name_that_never_existed_is_not_found():
         ("trilith.serving.client", "PredictClient"),
         ("trilith.worker.events_service.client", "EventsClient"),
         ("trilith.cluster.admin.client", "from_admin"),
+        ("trilith.cluster.admin.replica_addresses", "from_store"),
         ("trilith.cluster.admin.offline.reports", "__name__"),
         ("trilith.cluster.coordinator.reports", "__name__"),
     ],

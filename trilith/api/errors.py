@@ -5,10 +5,11 @@ from __future__ import annotations
 import inspect
 import warnings
 
+from trilith.base.errors import ArgumentError
 from trilith.model.errors import ModelError
 
 
-class NotFittedError(ModelError):
+class NotFittedError(ModelError, ArgumentError):
     """A model was used before it was trained."""
 
 

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from trilith.api.saved_folder import IDS, JOB
 from trilith.api.saved_job import services_of
-from trilith.base.errors import FileMissingError, NoStoreError, PortableError, SpecError
+from trilith.base.errors import FileMissingError, NoStoreError, SpecError, TrilithError
 from trilith.job import load_job
 from trilith.job.recipe.definition import code_of, definition_of
 from trilith.job.schema.document import read_document, url_or_path
@@ -84,7 +84,7 @@ def _job_files_of(store: str) -> Iterator[Path]:
     """Yield the job files near a store, or in the working directory, that name it."""
     above = () if "://" in store else Path(store).resolve().parents[:_FOLDERS_ABOVE]
     for file in (one for folder in (*above, Path.cwd()) for one in sorted(folder.glob("*.y*ml"))):
-        with suppress(PortableError):
+        with suppress(TrilithError):
             document = read_document(file, os.environ)
             named = document.at(("store", "url"))
             if isinstance(named, str) and os.path.realpath(

@@ -1,4 +1,8 @@
-"""The exceptions of the parameter server. Each keeps its details as attributes."""
+"""The root of all errors, their groups, and the errors of the parameter server.
+
+An error has two base classes. The first names the component that raises it, such as PsError. The second is its
+group, which tells the caller what to do. Each error keeps its details as attributes.
+"""
 
 from __future__ import annotations
 
@@ -7,10 +11,10 @@ from typing import Any
 from trilith.base.redaction import redacted
 
 
-class PortableError(Exception):
-    """An exception that can be pickled with its attributes, whatever the signature of its __init__.
+class TrilithError(Exception):
+    """The base class of all errors that Trilith raises.
 
-    Credentials in URLs are always redacted from its message.
+    An error can be pickled with its attributes. Credentials in URLs are always redacted from its message.
     """
 
     def __str__(self) -> str:
@@ -21,23 +25,35 @@ class PortableError(Exception):
         return _revived, (type(self), self.args), self.__dict__
 
 
-def _revived(kind: type[PortableError], args: tuple[object, ...]) -> PortableError:
+def _revived(kind: type[TrilithError], args: tuple[object, ...]) -> TrilithError:
     return kind.__new__(kind, *args)
 
 
-# The public name of the root of all errors.
-TrilithError = PortableError
+class ArgumentError(TrilithError, ValueError):
+    """An argument, setting or request is invalid. Correct it, because the same call will fail again."""
 
 
-class PsError(PortableError):
+class DataError(TrilithError):
+    """The input data cannot be read or trained on. Correct the data."""
+
+
+class OperationalError(TrilithError):
+    """A store, a process or the environment has failed. The message explains what to repair."""
+
+
+class TemporaryError(OperationalError):
+    """A store or service is busy or unreachable. The same call may succeed later."""
+
+
+class PsError(TrilithError):
     """The base class of all parameter server errors."""
 
 
-class SpecError(PsError):
+class SpecError(PsError, ArgumentError):
     """A specification is invalid. The message explains what to change."""
 
 
-class UnknownTableError(PsError):
+class UnknownTableError(PsError, ArgumentError):
     """A pull or push named a table this shard does not have."""
 
     def __init__(self, table: str, known: list[str]) -> None:
@@ -46,11 +62,11 @@ class UnknownTableError(PsError):
         super().__init__(f"unknown table {table!r}; this shard has {', '.join(known) or 'none'}")
 
 
-class ShapeError(PsError):
+class ShapeError(PsError, ArgumentError):
     """An array has the wrong shape or dtype. No update was applied."""
 
 
-class NonFiniteGradientError(PsError):
+class NonFiniteGradientError(PsError, DataError):
     """A push contains a NaN, infinite or excessively large gradient. No update was applied."""
 
     def __init__(self, where: str, limit: float) -> None:
@@ -62,11 +78,11 @@ class NonFiniteGradientError(PsError):
         )
 
 
-class NonFiniteWeightsError(PsError):
+class NonFiniteWeightsError(PsError, DataError):
     """Training diverged, so the model is neither saved nor served."""
 
 
-class TableFullError(PsError):
+class TableFullError(PsError, OperationalError):
     """A table reached capacity_rows and eviction is disabled. No update was applied."""
 
     def __init__(self, table: str, capacity_rows: int) -> None:
@@ -78,7 +94,7 @@ class TableFullError(PsError):
         )
 
 
-class PositionGapError(PsError):
+class PositionGapError(PsError, OperationalError):
     """A push skips or overlaps the stream offsets that the shard has applied. No update was applied."""
 
     def __init__(self, partition: str, expected: int, begin: int, end: int) -> None:
@@ -92,7 +108,7 @@ class PositionGapError(PsError):
         )
 
 
-class StaleGenerationError(PsError):
+class StaleGenerationError(PsError, OperationalError):
     """A push came from a worker that no longer owns the partition. No update was applied."""
 
     def __init__(self, partition: str, current: int, sent: int) -> None:
@@ -105,7 +121,7 @@ class StaleGenerationError(PsError):
         )
 
 
-class BlockError(PsError):
+class BlockError(PsError, OperationalError):
     """A block of model updates cannot be read or applied."""
 
 
@@ -130,11 +146,11 @@ class CorruptBlockError(BlockError):
     """A serialized block of model updates is truncated or corrupt."""
 
 
-class StoreError(PsError):
+class StoreError(PsError, OperationalError):
     """The checkpoint store cannot be read or written."""
 
 
-class StoreUnavailableError(StoreError):
+class StoreUnavailableError(StoreError, TemporaryError):
     """A checkpoint store operation failed or timed out. Partial writes are never visible to readers."""
 
 
@@ -195,7 +211,7 @@ class NoCheckpointError(StoreError):
     """The store has no readable checkpoint, or the requested checkpoint cannot be read."""
 
 
-class IncompatibleModelError(StoreError):
+class IncompatibleModelError(StoreError, ArgumentError):
     """The job's features, tables or dense variables are incompatible with those in the checkpoint store.
 
     differences: One line of text per incompatibility.
@@ -211,11 +227,11 @@ class IncompatibleModelError(StoreError):
         )
 
 
-class SealInProgressError(PsError):
+class SealInProgressError(PsError, TemporaryError):
     """The shard is still copying the changes of its last model version. Call gather() until it finishes."""
 
 
-class JobBusyError(PsError):
+class JobBusyError(PsError, TemporaryError):
     """The job could not be paused between two batches before the deadline."""
 
 
@@ -223,7 +239,7 @@ class OperationCancelledError(JobBusyError):
     """An operation was canceled while it was waiting to start. Nothing was changed."""
 
 
-class NoStoreError(PsError):
+class NoStoreError(PsError, ArgumentError):
     """An operation needs a checkpoint store, but the job has none."""
 
     def __init__(self, requested: str) -> None:
@@ -234,7 +250,7 @@ class NoStoreError(PsError):
         )
 
 
-class ShardUnavailableError(PsError):
+class ShardUnavailableError(PsError, TemporaryError):
     """A shard process did not respond in time. The request may or may not have taken effect."""
 
     def __init__(self, where: str, why: str) -> None:
@@ -245,7 +261,7 @@ class ShardUnavailableError(PsError):
         )
 
 
-class NotLeadingError(PsError):
+class NotLeadingError(PsError, TemporaryError):
     """A request reached a process that is not the shard's leader. The caller must refresh its routing table."""
 
     def __init__(self, where: str, requested: str, holds: str) -> None:
@@ -258,7 +274,7 @@ class NotLeadingError(PsError):
         )
 
 
-class StaleTermError(PsError):
+class StaleTermError(PsError, OperationalError):
     """A command came from a coordinator that has been replaced. The command was ignored."""
 
     def __init__(self, current: int, sent: int) -> None:
@@ -270,11 +286,11 @@ class StaleTermError(PsError):
         )
 
 
-class CorruptMessageError(PsError):
+class CorruptMessageError(PsError, OperationalError):
     """A message between processes is truncated, corrupt or from another protocol version."""
 
 
-class TokenRefusedError(PsError):
+class TokenRefusedError(PsError, OperationalError):
     """A process rejected the caller's authentication token."""
 
     def __init__(self, where: str) -> None:
@@ -285,7 +301,7 @@ class TokenRefusedError(PsError):
         )
 
 
-class ShardFaultError(PsError):
+class ShardFaultError(PsError, OperationalError):
     """A request failed because of an internal error in the shard's process."""
 
     def __init__(self, requested: str, fault: str) -> None:
@@ -296,7 +312,7 @@ class ShardFaultError(PsError):
         )
 
 
-class CodeMismatchError(PsError):
+class CodeMismatchError(PsError, OperationalError):
     """A process runs a different code version than the rest of the job, so the job does not use it."""
 
     def __init__(self, where: str, node: str, own: str, found: str) -> None:

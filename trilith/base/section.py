@@ -14,7 +14,7 @@ from functools import cache
 from inspect import cleandoc
 from typing import Annotated, Any, TypeVar, dataclass_transform
 
-from trilith.base.errors import PortableError
+from trilith.base.errors import TrilithError
 from trilith.base.units import DURATION_PATTERN, SIZE_PATTERN, parse_duration, parse_size
 
 _S = TypeVar("_S")
@@ -63,7 +63,7 @@ def section(cls: type[_S]) -> type[_S]:
     """Turn a class into a frozen dataclass whose key() fields can be read from a job file.
 
     The optional class attribute `schema_name` overrides the section's name in the JSON schema. A
-    PortableError raised by __post_init__ is reported as a problem with that section of the file.
+    TrilithError raised by __post_init__ is reported as a problem with that section of the file.
     """
     cls.__get_pydantic_core_schema__ = classmethod(_read_section)  # type: ignore[attr-defined]
     return dataclasses.dataclass(frozen=True, slots=True)(cls)
@@ -79,7 +79,7 @@ def _read_section(cls: type, source: object, handler: Any) -> Any:
     def read(found: object) -> object:
         try:
             return cls(**{one.name: getattr(found, one.name) for one in dataclasses.fields(form)})
-        except PortableError as error:
+        except TrilithError as error:
             raise PydanticCustomError("whole_message", "{text}", {"text": str(error)}) from error
 
     schema = handler.generate_schema(form)

@@ -10,6 +10,8 @@ from typing import TYPE_CHECKING
 
 import typer
 
+from trilith.base import errors
+
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
@@ -46,41 +48,29 @@ def exit_codes(subject: str, *, as_json: bool = False) -> Iterator[None]:
     Messages start with `subject`. With as_json, the error is also printed as JSON. Any other exception is a
     bug and exits with 1 and a traceback.
     """
-    from trilith.base.errors import (
-        IncompatibleModelError,
-        NoStoreError,
-        PsError,
-        SpecError,
-        StoreError,
-    )
     from trilith.cluster.errors import UnsavedError
-    from trilith.ingest.errors import SourceError, SourceSpecError, UnusableDataError, WorkerError
-    from trilith.job.errors import ClusterError, JobFileError
-    from trilith.model.errors import FeatureError, ModelError
-    from trilith.serving.errors import BadRequestError, RequestRefusedError, ServingError
+    from trilith.ingest.errors import SourceError, SourceSpecError, UnusableDataError
+    from trilith.job.errors import JobFileError
+    from trilith.model.errors import FeatureError
+    from trilith.serving.errors import BadRequestError, RequestRefusedError
 
+    # The first match applies. Scripts rely on these codes, which do not follow the groups of errors.
+    codes = (
+        ((JobFileError, FeatureError, BadRequestError, RequestRefusedError), Exit.USAGE),
+        ((errors.SpecError, errors.IncompatibleModelError, errors.NoStoreError), Exit.USAGE),
+        ((SourceError, SourceSpecError), Exit.SOURCE),
+        ((UnsavedError, errors.StoreError), Exit.UNSAVED),
+        (UnusableDataError, Exit.UNUSABLE),
+    )
     try:
         yield
-    except JobFileError as error:
-        _fail(str(error), Exit.USAGE, error, as_json=as_json)
-    except (SourceError, SourceSpecError) as error:
-        _fail(f"{subject}: {error}", Exit.SOURCE, error, as_json=as_json)
-    except UnusableDataError as error:
-        hint = "--keep-going ignores that limit for one run of train or serve"
-        _fail(f"{subject}: {error}\n{hint}", Exit.UNUSABLE, error, as_json=as_json)
-    except (
-        FeatureError,
-        BadRequestError,
-        RequestRefusedError,
-        IncompatibleModelError,
-        NoStoreError,
-        SpecError,
-    ) as error:
-        _fail(f"{subject}: {error}", Exit.USAGE, error, as_json=as_json)
-    except (UnsavedError, StoreError) as error:
-        _fail(f"{subject}: {error}", Exit.UNSAVED, error, as_json=as_json)
-    except (ClusterError, PsError, ModelError, WorkerError, ServingError) as error:
-        _fail(f"{subject}: {error}", Exit.FAILED, error, as_json=as_json)
+    except errors.TrilithError as error:
+        code = next((code for kinds, code in codes if isinstance(error, kinds)), Exit.FAILED)
+        # The problems of a job file start with the file's name.
+        message = str(error) if isinstance(error, JobFileError) else f"{subject}: {error}"
+        if code is Exit.UNUSABLE:
+            message += "\n--keep-going ignores that limit for one run of train or serve"
+        _fail(message, code, error, as_json=as_json)
     except OSError as error:
         if error.filename is None:
             raise

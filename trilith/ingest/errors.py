@@ -5,30 +5,30 @@ from __future__ import annotations
 from errno import ENOSPC
 from typing import TYPE_CHECKING
 
-from trilith.base.errors import PortableError
+from trilith.base.errors import ArgumentError, DataError, OperationalError, TrilithError
 from trilith.ps.stream import title_of
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
 
-class WorkerError(PortableError):
+class WorkerError(TrilithError):
     """The base class of training and ingestion errors."""
 
 
-class SourceSpecError(WorkerError):
+class SourceSpecError(WorkerError, ArgumentError):
     """A source's settings are invalid."""
 
 
-class JoinSpecError(WorkerError):
+class JoinSpecError(WorkerError, ArgumentError):
     """A joiner's settings are invalid."""
 
 
-class JoinStoreError(WorkerError):
+class JoinStoreError(WorkerError, OperationalError):
     """A joiner's state cannot be read or written."""
 
 
-class SourceError(WorkerError):
+class SourceError(WorkerError, DataError):
     """A partition of a source cannot be read past an offset."""
 
     def __init__(self, partition: str, offset: int, reason: str) -> None:
@@ -55,15 +55,15 @@ class CutShortError(SourceError):
         )
 
 
-class SinkError(WorkerError):
+class SinkError(WorkerError, OperationalError):
     """Records cannot be appended to a stream."""
 
 
-class RecordsError(SinkError):
+class RecordsError(SinkError, DataError):
     """The records are invalid for any stream. None was appended."""
 
 
-class EventsStartError(WorkerError):
+class EventsStartError(WorkerError, OperationalError):
     """The events service cannot listen on its address."""
 
 
@@ -77,7 +77,7 @@ class AppendError(SinkError):
         super().__init__(f"{records} records for stream {stream} were not appended: {reason}")
 
 
-class StreamNameError(SinkError):
+class StreamNameError(SinkError, ArgumentError):
     """A stream name is invalid."""
 
     def __init__(self, name: str) -> None:
@@ -88,7 +88,7 @@ class StreamNameError(SinkError):
         )
 
 
-class ConsumerNameError(SinkError):
+class ConsumerNameError(SinkError, ArgumentError):
     """The name of a stream consumer is invalid."""
 
     def __init__(self, name: str) -> None:
@@ -119,7 +119,7 @@ class LogWriteError(SinkError):
         super().__init__(f"log {folder} cannot be written: {error.strerror or error}; {todo}")
 
 
-class CorruptSegmentError(WorkerError):
+class CorruptSegmentError(WorkerError, OperationalError):
     """A log segment is corrupt. `position` is the byte offset of the damaged frame."""
 
     def __init__(self, file: str, position: int, fault: str) -> None:
@@ -133,7 +133,7 @@ class NewerSegmentError(CorruptSegmentError):
     """A log segment was written by a newer release. It is not necessarily corrupt."""
 
 
-class RecordsGoneError(WorkerError):
+class RecordsGoneError(WorkerError, OperationalError):
     """Retention has deleted the requested records from a log. `first` is the oldest remaining offset."""
 
     def __init__(self, folder: str, offset: int, first: int) -> None:
@@ -155,7 +155,7 @@ class BrokenPartitionsError(SourceError):
         self.args = (f"{len(errors)} partitions could not be read to their end; first {first}",)
 
 
-class UnusableDataError(WorkerError):
+class UnusableDataError(WorkerError, DataError):
     """Too many records of a stream are unusable for training.
 
     records: The number of records checked. unusable: How many of them were unusable.

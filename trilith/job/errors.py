@@ -5,13 +5,13 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-from trilith.base.errors import PortableError
+from trilith.base.errors import ArgumentError, TrilithError
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
 
-class ClusterError(PortableError):
+class ClusterError(TrilithError):
     """The base class of errors in configuring or running a job."""
 
 
@@ -30,7 +30,7 @@ class JobFileProblem:
         return f"{where}: {self.key}: {self.message}" if self.key else f"{where}: {self.message}"
 
 
-class JobFileError(ClusterError):
+class JobFileError(ClusterError, ArgumentError):
     """A job file is unreadable or invalid. The message has one line for each problem."""
 
     def __init__(self, problems: Sequence[JobFileProblem]) -> None:

@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-from trilith.base.errors import PortableError
+from trilith.base.errors import ArgumentError, OperationalError, TrilithError
 
 
-class ModelError(PortableError):
+class ModelError(TrilithError):
     """The base class of all feature and model errors."""
 
 
-class FeatureError(ModelError):
+class FeatureError(ModelError, ArgumentError):
     """A feature's specification or input column is invalid."""
 
     def __init__(self, feature: str, reason: str) -> None:
@@ -18,7 +18,7 @@ class FeatureError(ModelError):
         super().__init__(f"feature {feature!r}: {reason}")
 
 
-class UnknownModelError(ModelError):
+class UnknownModelError(ModelError, ArgumentError):
     """No built-in model has the requested kind."""
 
     def __init__(self, kind: str, known: list[str]) -> None:
@@ -27,7 +27,7 @@ class UnknownModelError(ModelError):
         super().__init__(f"unknown model {kind!r}; the available models are {', '.join(known)}")
 
 
-class ModelOptionsError(ModelError):
+class ModelOptionsError(ModelError, ArgumentError):
     """A model was given unknown options or invalid option values."""
 
     def __init__(self, kind: str, problems: list[str]) -> None:
@@ -36,14 +36,14 @@ class ModelOptionsError(ModelError):
         super().__init__(f"model {kind!r}: {'; '.join(problems)}")
 
 
-class BackwardBeforeForwardError(ModelError):
+class BackwardBeforeForwardError(ModelError, ArgumentError):
     """backward() was called without a preceding forward pass, or twice after the same one."""
 
     def __init__(self) -> None:
         super().__init__("backward() needs a forward pass first; call forward() with the batch")
 
 
-class MissingExtraError(ModelError):
+class MissingExtraError(ModelError, OperationalError):
     """An operation needs an optional dependency that is not installed."""
 
     def __init__(self, extra: str, what: str) -> None:

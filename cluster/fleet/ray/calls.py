@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 import ray
 from ray.exceptions import GetTimeoutError, OutOfMemoryError, RayError, RayTaskError
 
-from trilith.base.errors import PortableError, ShardUnavailableError
+from trilith.base.errors import ShardUnavailableError, TrilithError
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -72,7 +72,7 @@ def error_line(error: BaseException) -> str:
     """Return the one line of a Ray error that gives the reason."""
     if isinstance(error, RayTaskError):
         cause = raised(error)
-        if isinstance(cause, PortableError):
+        if isinstance(cause, TrilithError):
             return str(cause)
         return f"{type(cause).__name__}: {cause}".strip().splitlines()[-1]
     if isinstance(error, OutOfMemoryError):

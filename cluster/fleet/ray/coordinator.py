@@ -15,10 +15,10 @@ from ray.exceptions import RayError
 from trilith.base.clock import SystemClock
 from trilith.base.errors import (
     JobBusyError,
-    PortableError,
     PsError,
     StoreError,
     StoreUnavailableError,
+    TrilithError,
 )
 from trilith.base.redaction import printable_url
 from trilith.base.rpc.tracing import start_tracing
@@ -415,6 +415,6 @@ def _failure_of(coordinator: Coordinator) -> Exception | None:
 def _portable(error: Exception) -> Exception:
     return (
         error
-        if isinstance(error, PortableError)
+        if isinstance(error, TrilithError)
         else RuntimeError(f"{type(error).__name__}: {error}")
     )

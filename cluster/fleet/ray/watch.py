@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any
 import ray
 from ray.exceptions import ActorDiedError, ActorUnschedulableError, RayError, RayTaskError
 
+from trilith.base.errors import ArgumentError
 from trilith.base.stopwatch import Stopwatch
 from trilith.cluster.fleet.ray.actors import end_hung
 from trilith.cluster.fleet.ray.calls import error_line
@@ -277,6 +278,8 @@ class ActorWatcher:
             # In ps, Ray names a process after its latest call, and this call never returns.
             member.stay_call = member.handle.stay.options(name=member.actor).remote()
             member.hello_call, member.requested_s = member.handle.hello.remote(), polled_s
+        except ArgumentError:  # an invalid job, which another attempt would not repair
+            raise
         except (RayError, ValueError) as error:
             member.is_broken = member.missed_s is not None
             self._gone(member, error, _ANEW_S)

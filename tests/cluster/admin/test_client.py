@@ -1,4 +1,4 @@
-"""from_admin: the ready replicas of a job, for PredictClient."""
+"""replicas_from_admin: the ready replicas of a job, for PredictClient."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from tests.cluster.admin.job import DEADLINE_S, STATUS, TOKEN, RecordingJob
 from tests.ports import rejecting
 from tests.serving.world import make_world
 from trilith.base.rpc.tokens import TokenSource
-from trilith.cluster.admin.client import from_admin
+from trilith.cluster.admin.client import replicas_from_admin
 from trilith.cluster.admin.errors import AdminRefusedError, AdminUnreachableError
 from trilith.cluster.admin.server import AdminServer
 from trilith.job.schema.operator_sections import AdminSection
@@ -51,7 +51,7 @@ def test_a_client_finds_ready_replicas_and_later_ones() -> None:
         make_world().server() as two,
     ):
         job.replicas = (_replica(one), _replica(two, ready=False))
-        targets = from_admin(admin.address, TOKEN)
+        targets = replicas_from_admin(admin.address, TOKEN)
         assert targets() == (one.target,)
         with PredictClient(targets, timeout_s=DEADLINE_S, refresh_s=3600.0) as client:
             client.predict(CONTEXT, ITEMS)
@@ -64,7 +64,7 @@ def test_a_client_finds_the_job_at_any_of_several_addresses() -> None:
     job = Job()
     job.replicas = (ReplicaStatus("replica:8500", True, (1,), (1,), 1, None, None, None),)
     with AdminServer(job, AdminSection(tokens=(TokenSource(TOKEN),))) as admin:
-        targets = from_admin(f"{rejecting()}, {admin.address},{rejecting()}", TOKEN)
+        targets = replicas_from_admin(f"{rejecting()}, {admin.address},{rejecting()}", TOKEN)
         assert targets() == targets() == ("replica:8500",)
     with pytest.raises(AdminUnreachableError):
         targets()
@@ -75,6 +75,6 @@ def test_a_wrong_token_and_an_absent_job_are_errors() -> None:
         AdminServer(Job(), AdminSection(tokens=(TokenSource(TOKEN),))) as admin,
         pytest.raises(AdminRefusedError, match="token"),
     ):
-        from_admin(admin.address, "another")()
+        replicas_from_admin(admin.address, "another")()
     with pytest.raises(AdminUnreachableError, match="cannot reach the job"):
-        from_admin(rejecting(), TOKEN)()
+        replicas_from_admin(rejecting(), TOKEN)()

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from trilith.base.errors import SpecError, StoreUnavailableError
-from trilith.cluster.admin.replica_addresses import AddressWriter, from_store
+from trilith.cluster.admin.replica_addresses import AddressWriter, replicas_from_store
 from trilith.ps.store.names import is_store_file
 from trilith.ps.store.opening import open_location
 
@@ -13,13 +13,13 @@ from trilith.ps.store.opening import open_location
 def test_a_new_client_finds_the_replicas_that_were_last_ready(tmp_path) -> None:
     location = open_location(str(tmp_path))
     with pytest.raises(SpecError, match="lists no replicas"):
-        from_store(tmp_path)()
+        replicas_from_store(tmp_path)()
     AddressWriter(location).update(["a:8500", "[::1]:8501"])
     successor = AddressWriter(location)
     successor.update([])  # it has had no heartbeat yet
-    assert from_store(tmp_path)() == ("a:8500", "[::1]:8501")
+    assert replicas_from_store(tmp_path)() == ("a:8500", "[::1]:8501")
     successor.update(["c:8501"])
-    assert from_store(tmp_path)() == ("c:8501",)
+    assert replicas_from_store(tmp_path)() == ("c:8501",)
     assert all(is_store_file(info.name) for info in location.list())
 
 

@@ -9,7 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from trilith.base.rpc.http_calls import HttpError
-from trilith.serving.errors import ServingError
+from trilith.serving.errors import BadRequestError, ServingError
 from trilith.serving.server import json_requests
 from trilith.serving.server.json_requests import PredictDecoder
 
@@ -49,3 +49,12 @@ def test_a_repeated_layout_skips_the_general_decoder(monkeypatch) -> None:
     assert decode(body) == wanted
     item, price = wanted.packed.candidates
     assert (item.ints.values, price.numbers.values) == ([1, 2], [2.5, 1.0])
+
+
+def test_an_oversized_request_is_decoded_only_once(monkeypatch) -> None:
+    decode = PredictDecoder(3)
+    for _ in range(2):
+        decode(body_of([{"item": 1}]))
+    monkeypatch.setattr(json_requests, "decoded_json", lambda *_: pytest.fail("decoded again"))
+    with pytest.raises(BadRequestError, match="candidates"):
+        decode(body_of([{"item": 1}] * 4))

@@ -19,7 +19,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from trilith.base import PACKAGE_ROOT
-from trilith.base.errors import PsError
+from trilith.base.errors import OperationalError, PsError
 from trilith.base.jit.kernel_target import Target
 
 if TYPE_CHECKING:
@@ -33,7 +33,7 @@ _SUFFIX = ".kernel"
 _CHECKSUM_BYTES = 16
 
 
-class KernelFolderError(PsError):
+class KernelFolderError(PsError, OperationalError):
     """A folder of precompiled kernels cannot be read or written."""
 
 

@@ -8,7 +8,7 @@ import socket
 from contextlib import suppress
 from typing import TYPE_CHECKING
 
-from trilith.base.errors import PsError
+from trilith.base.errors import OperationalError, PsError
 from trilith.base.rpc.addresses import join_host_port
 
 if TYPE_CHECKING:
@@ -23,7 +23,7 @@ _WHY = {
 STARTING: dict[tuple[str, int], Callable[[], object]] = {}
 
 
-class PortUnavailableError(PsError):
+class PortUnavailableError(PsError, OperationalError):
     """A server cannot listen on the requested address."""
 
 

@@ -9,7 +9,8 @@ from typing import TYPE_CHECKING
 
 import typer
 
-from trilith.base.errors import PsError
+from trilith.base import errors
+from trilith.base.errors import ArgumentError, OperationalError, PsError
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -34,15 +35,15 @@ EXIT_CODES = (
 )
 
 
-class NoRunningJobError(PsError):
+class NoRunningJobError(PsError, OperationalError):
     """The command needs a running job, but no job is running."""
 
 
-class NotConfirmedError(PsError):
+class NotConfirmedError(PsError, ArgumentError):
     """The user did not confirm a destructive command, so nothing was done."""
 
 
-class DamageFoundError(PsError):
+class DamageFoundError(PsError, OperationalError):
     """Verification found damaged files and has already reported them."""
 
 
@@ -72,19 +73,12 @@ def exit_codes(*, as_json: bool) -> Iterator[None]:
 
 
 def code_of(error: PsError) -> AdminExit:
-    from trilith.base.errors import (
-        CorruptBlockError,
-        CorruptFileError,
-        SpecError,
-        StoreInUseError,
-        UnknownTableError,
-    )
     from trilith.cluster.admin.errors import AdminRefusedError, AdminUnreachableError
 
     codes: tuple[tuple[tuple[type[PsError], ...], AdminExit], ...] = (
         ((NoRunningJobError, AdminUnreachableError), AdminExit.NO_JOB),
-        ((NotConfirmedError, AdminRefusedError, StoreInUseError), AdminExit.REJECTED),
-        ((CorruptFileError, CorruptBlockError), AdminExit.DAMAGED),
-        ((SpecError, UnknownTableError), AdminExit.USAGE),
+        ((NotConfirmedError, AdminRefusedError, errors.StoreInUseError), AdminExit.REJECTED),
+        ((errors.CorruptFileError, errors.CorruptBlockError), AdminExit.DAMAGED),
+        ((errors.SpecError, errors.UnknownTableError), AdminExit.USAGE),
     )
     return next((code for kinds, code in codes if isinstance(error, kinds)), AdminExit.FAILED)

@@ -49,18 +49,11 @@ _BUSY_S, _FULL_S = 0.05, 1.0
 _LONGEST_READ_S, _LAST_S = 300.0, 0.5
 # The log has one warning for each of this many streams that the job does not read.
 _MOST_WARNINGS = 100
+_FEEDBACK_ONLY = "this token may only send feedback; use a token without feedback_only"
 
 
-class _BusyError(Exception):
-    """The server is at its limit of requests in flight."""
-
-
-class _DeadlineError(Exception):
-    """A call's deadline exceeds the maximum."""
-
-
-class _FeedbackOnlyError(Exception):
-    """A call is not allowed with a token that is limited to feedback."""
+class _RejectedError(Exception):
+    """A call is rejected. The arguments are those of abort(): a status, a message and an optional retry delay."""
 
 
 class EventsService(pb_grpc.EventsServicer):
@@ -118,9 +111,8 @@ class EventsService(pb_grpc.EventsServicer):
         """
         with self._serving(context):
             if context.time_remaining() > _LONGEST_READ_S:
-                raise _DeadlineError(
-                    f"Read needs a deadline of at most {_LONGEST_READ_S:g} s; resume with a new call"
-                )
+                why = f"Read needs a deadline of at most {_LONGEST_READ_S:g} s; resume with a new call"
+                raise _RejectedError(grpc.StatusCode.INVALID_ARGUMENT, why)
 
             def is_over() -> bool:
                 is_last = context.time_remaining() < _LAST_S
@@ -141,17 +133,14 @@ class EventsService(pb_grpc.EventsServicer):
         """Turn errors into statuses, and yield whether the caller's token is limited to feedback."""
         token = bearer_token(context.invocation_metadata())
         is_limited = self.tokens is not None and self.tokens.is_limited(token)
+        if is_limited and not appends:
+            abort(context, grpc.StatusCode.PERMISSION_DENIED, _FEEDBACK_ONLY)
         try:
-            if is_limited and not appends:
-                raise _FeedbackOnlyError  # noqa: TRY301
             yield is_limited
-        except _FeedbackOnlyError:
-            why = "this token may only send feedback; use a token without feedback_only"
-            abort(context, grpc.StatusCode.PERMISSION_DENIED, why)
-        except (RecordsError, StreamNameError, ConsumerNameError, _DeadlineError) as error:
+        except _RejectedError as error:
+            abort(context, *error.args)
+        except (RecordsError, StreamNameError, ConsumerNameError) as error:
             abort(context, grpc.StatusCode.INVALID_ARGUMENT, str(error))
-        except _BusyError as error:
-            abort(context, grpc.StatusCode.RESOURCE_EXHAUSTED, str(error), _BUSY_S)
         except LogWriteError as error:
             if error.errno in (errno.ENOSPC, errno.EDQUOT):
                 abort(context, grpc.StatusCode.RESOURCE_EXHAUSTED, str(error), _FULL_S)
@@ -165,18 +154,15 @@ class EventsService(pb_grpc.EventsServicer):
         except Exception:
             incident = uuid.uuid4().hex
             logger.exception("a call failed, incident %s", incident)
-            abort(
-                context,
-                grpc.StatusCode.INTERNAL,
-                f"internal server error; search the server's log for incident {incident}",
-            )
+            why = f"internal server error; search the server's log for incident {incident}"
+            abort(context, grpc.StatusCode.INTERNAL, why)
 
     def _append(self, request: pb.AppendRequest, *, is_limited: bool) -> pb.AppendResponse:
         records, rules = read_records(request, self._clock.now_us()), self._rules
         is_screened = request.on_unusable != pb.AppendRequest.APPEND
         if is_limited:
             if not (is_screened and is_feedback(request.stream, storable(records), rules)):
-                raise _FeedbackOnlyError
+                raise _RejectedError(grpc.StatusCode.PERMISSION_DENIED, _FEEDBACK_ONLY)
             # A high sequence number must not suppress the appends of a trusted producer.
             request.producer = request.producer and f"feedback/{request.producer}"
         if rules is not None and (join := rules.join) and request.stream == join.examples:
@@ -219,9 +205,8 @@ class EventsService(pb_grpc.EventsServicer):
     def _room(self, size: int) -> Iterator[None]:
         with self._lock:
             if self._bytes and self._bytes + size > self._most_bytes:
-                raise _BusyError(
-                    "the events service has too many records in flight; retry in a moment"
-                )
+                why = "the events service has too many records in flight; retry in a moment"
+                raise _RejectedError(grpc.StatusCode.RESOURCE_EXHAUSTED, why, _BUSY_S)
             self._bytes += size
         try:
             yield
@@ -232,7 +217,8 @@ class EventsService(pb_grpc.EventsServicer):
     @contextmanager
     def _reader(self) -> Iterator[None]:
         if not self._readers.acquire(blocking=False):
-            raise _BusyError("too many clients are reading from this service; try again later")
+            why = "too many clients are reading from this service; try again later"
+            raise _RejectedError(grpc.StatusCode.RESOURCE_EXHAUSTED, why, _BUSY_S)
         try:
             yield
         finally:

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any, Protocol
 import numpy as np
 import pyarrow as pa
 
+from trilith.base.errors import DataError
 from trilith.ingest.errors import WorkerError
 from trilith.model.columns.canonical import text_of
 
@@ -32,11 +33,11 @@ _MOST_DECIMAL_BYTES, _MOST_SCALE = 512, 1_000
 _MANY = 16
 
 
-class UndecodableError(WorkerError):
+class UndecodableError(WorkerError, DataError):
     """A Kafka message cannot be decoded. The error text is used as the record's quarantine reason."""
 
 
-class BadSchemaError(WorkerError):
+class BadSchemaError(WorkerError, DataError):
     """A schema is invalid, so none of its messages can be decoded."""
 
 

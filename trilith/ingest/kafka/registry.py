@@ -10,6 +10,7 @@ from http import HTTPStatus
 from typing import TYPE_CHECKING, Any, Literal, NamedTuple
 from uuid import UUID
 
+from trilith.base.errors import OperationalError
 from trilith.base.redaction import is_secret, printable_url, redacted
 from trilith.ingest.errors import SourceSpecError, WorkerError
 
@@ -36,7 +37,7 @@ _SHOWN_CHARS = 200
 _CONTEXT = re.compile(r":\.[^:]*:")
 
 
-class RegistryError(WorkerError):
+class RegistryError(WorkerError, OperationalError):
     """A schema could not be fetched from the registry. If `is_transient` is True, a retry may succeed."""
 
     def __init__(self, reason: str, *, is_transient: bool, status: int | None = None) -> None:

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING
 import numpy as np
 
 from trilith.base import formatting
+from trilith.base.errors import ArgumentError
 from trilith.base.units import format_duration
 from trilith.job.errors import ClusterError
 
@@ -27,7 +28,7 @@ _SLACK = 1 / 24
 _MOST_UNORDERED = 0.05
 
 
-class ScheduleError(ClusterError):
+class ScheduleError(ClusterError, ArgumentError):
     """A log cannot be divided into retraining periods."""
 
 
