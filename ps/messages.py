@@ -18,6 +18,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
 
     from trilith.base.arrays import F32, I64, U32, U64
+    from trilith.ps.status import TableStats
     from trilith.ps.stream import Spans
 
 # In a pull or push, this suffix of a name means weights together with optimizer state (ps.per_example.working_copy).
@@ -161,18 +162,6 @@ class PushReceipt:
     applied: bool
     rows_created: int = 0
     rows_rejected: int = 0
-
-
-@dataclass(frozen=True, slots=True)
-class TableStats:
-    """One table's size, and its counters since the shard was created."""
-
-    rows: int
-    rows_admitted: int
-    rows_expired: int
-    rows_evicted: int
-    occurrences_refused: int
-    allocated_bytes: int
 
 
 @dataclass(frozen=True, slots=True)

@@ -5,82 +5,128 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Literal
 
+from trilith.base.metrics import counter, gauge, status_record
+
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
     from trilith.ps.stream import Positions
 
+_PUSHES = "Gradient pushes that a shard received: applied, or ignored as repeats."
 
-@dataclass(frozen=True, slots=True)
+
+@status_record
 class ShardStatus:
-    """The status of one shard. The last two fields are set only on shard 0, which keeps the workers in step.
+    """The status of one shard. Only shard 0, which keeps the workers in step, knows how far they are apart.
 
     standby_epoch: The model version of the shard's standby, or None if there is no standby.
     gradient_delay: The moving average of the number of pushes between a batch's pull and its push.
     event_time_spread_s: The moving average of the event-time gap between the slowest and fastest worker.
     batches_behind: The number of batches trained without count or history features because a worker lagged.
-    memory_fill: The share of memory_limit_bytes in use. memory_full_in_s: The time left, if the shard grows.
     """
 
     shard: int
     generation: int
-    epoch: int
+    epoch: int = gauge(
+        "shard_epoch", "The newest model version (epoch) that a shard has completed."
+    )
     event_ts_us: int
     positions: Positions
-    rows: int
-    allocated_bytes: int
-    pushes_applied: int
-    pushes_repeated: int
+    rows: int = gauge("shard_rows", "Embedding rows in a shard.")
+    allocated_bytes: int = gauge("shard_memory_bytes", "Memory allocated for a shard's tables.")
+    pushes_applied: int = counter("shard_pushes", _PUSHES, outcome="applied")
+    pushes_repeated: int = counter("shard_pushes", _PUSHES, outcome="repeated")
     standby_epoch: int | None = None
     gradient_delay: float = 0.0
     event_time_spread_s: float = 0.0
     batches_behind: int = 0
-    memory_limit_bytes: int | None = None
-    memory_fill: float = 0.0
-    memory_full_in_s: float | None = None
+    memory_limit_bytes: int | None = gauge(
+        "shard_memory_limit_bytes", "The memory limit for a shard's rows.", default=None
+    )
+    memory_fill: float = gauge(
+        "shard_memory_fill_ratio", "The share of its memory limit that a shard uses.", default=0.0
+    )
+    memory_full_in_s: float | None = gauge(
+        "shard_memory_full_in_seconds",
+        "Time until a growing shard reaches its limit.",
+        default=None,
+    )
 
 
-@dataclass(frozen=True, slots=True)
+@status_record
 class ReplicaStatus:
     """The status of one serving replica.
 
     staleness_p50_s, staleness_p99_s: Recent delays from reading an example to serving a model trained on it.
     age_s: The age of the oldest shard version that is being served. It grows while no updates arrive.
-    newest_event_ts_us: The newest event time trained on. Like age_s, it is None until the replica is ready.
+    newest_event_ts_us: Like age_s, it is None until the replica is ready.
     serving_pid: The ID of the child process that answers requests, if there is exactly one.
     why_in_threads: Why threads of the process that trains answer requests instead, if they do.
     """
 
     address: str
-    ready: bool
+    ready: bool = gauge("serving_ready", "1 if a replica has loaded a complete model.")
     epochs: Sequence[int]
     generations: Sequence[int]
-    rows: int
+    rows: int = gauge("serving_rows", "Embedding rows in a replica.")
     staleness_p50_s: float | None
     staleness_p99_s: float | None
     last_error: str | None
-    age_s: float | None = None
-    newest_event_ts_us: int | None = None
+    age_s: float | None = gauge(
+        "serving_age_seconds", "Age of a replica's weights for the job's own model.", default=None
+    )
+    newest_event_ts_us: int | None = gauge(
+        "serving_event_timestamp_seconds",
+        "Event time of the newest event that a replica's weights were trained on, in Unix seconds.",
+        default=None,
+    )
     serving_pid: int | None = None
     why_in_threads: str | None = None
 
 
-@dataclass(frozen=True, slots=True)
+@status_record
 class StoreStatus:
     """The status of the job's checkpoint store. If `state` is "failing", last_error has the reason."""
 
     url: str
     state: Literal["ok", "failing"]
-    committed_epoch: int | None
-    committed_us: int | None
-    checkpoints: int
-    stored_bytes: int
+    committed_epoch: int | None = gauge(
+        "store_checkpoint_epoch", "The model version (epoch) of the newest checkpoint."
+    )
+    committed_us: int | None = gauge(
+        "store_checkpoint_timestamp_seconds",
+        "Creation time of the newest checkpoint, in Unix seconds.",
+    )
+    checkpoints: int = gauge("store_checkpoints", "Checkpoints in the store.")
+    stored_bytes: int = gauge("store_bytes", "Size of the checkpoint store.")
     compacting: bool
     last_error: str | None
 
 
 @dataclass(frozen=True, slots=True)
-class TableStatus:
+class TableCounter:
+    """A table's counters since training began. They survive restores."""
+
+    rows_admitted: int = counter("table_rows_admitted", "Rows created for new IDs.")
+    rows_expired: int = counter(
+        "table_rows_expired", "Rows removed because their ID was not seen within its TTL."
+    )
+    rows_evicted: int = counter("table_rows_evicted", "Rows evicted because the table was full.")
+    occurrences_refused: int = counter(
+        "table_occurrences_refused", "Occurrences of IDs rejected by admission or the memory limit."
+    )
+
+
+@dataclass(frozen=True, slots=True)
+class TableStats(TableCounter):
+    """A table's counters and size, which add up over shards."""
+
+    rows: int = gauge("table_rows", "Embedding rows in a table.", default=0)
+    allocated_bytes: int = 0
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class TableStatus(TableStats):
     """The status of one table across all shards. `slots` summarizes each feature's settings by number."""
 
     name: str
@@ -89,14 +135,8 @@ class TableStatus:
     optimizer: str
     initializer: str
     row_bytes: int
-    rows: int
     rows_by_shard: Sequence[int]
     capacity_rows: int | None
-    rows_admitted: int
-    rows_expired: int
-    rows_evicted: int
-    occurrences_refused: int
-    allocated_bytes: int
     slots: Mapping[int, str]
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Protocol
 
+from trilith.base.metrics import counter, gauge
 from trilith.serving.server.request_counts import RequestCounts
 from trilith.serving.server.served_models import ModelsReport
 
@@ -23,8 +24,14 @@ class ReplicaCounts:
     """A replica's counts of requests and applied model updates since it started, and its staleness by shard."""
 
     requests: RequestCounts = field(default_factory=RequestCounts)
-    blocks_applied: int = 0
-    staleness_by_shard_s: Mapping[int, float] = field(default_factory=dict)
+    blocks_applied: int = counter(
+        "serving_blocks_applied", "Incremental model updates that a replica has applied."
+    )
+    staleness_by_shard_s: Mapping[int, float] = gauge(
+        "serving_staleness_seconds",
+        "Time from reading an example to serving its update, for each shard's newest update.",
+        by="shard",
+    )
 
 
 @dataclass(frozen=True, slots=True)

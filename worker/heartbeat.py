@@ -9,6 +9,8 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Literal, Protocol
 
+from trilith.base.metrics import counter, gauge
+
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
@@ -66,7 +68,7 @@ class WorkerHeartbeat:
     suspects: The shards that do not respond.
     stages: Total seconds by stage (read, pull, compute, push, wait).
     error, unread: Why the worker failed, which stops the job, and why its source is currently unreadable.
-    stalled_s, stalled_at: How long, and at which stage, training has stalled although data is available.
+    stalled_at: The stage at which training has stalled.
     routing_version: The version of the routing table under which `phase` was reached.
     """
 
@@ -85,10 +87,16 @@ class WorkerHeartbeat:
     barrier: int | None = None
     responded: int = 0
     suspects: tuple[int, ...] = ()
-    stages: Mapping[str, float] = field(default_factory=dict)
+    stages: Mapping[str, float] = counter(
+        "worker_stage_seconds", "Time that each worker has spent in each stage.", by="stage"
+    )
     error: Exception | None = None
     observed: Observed | None = None
-    stalled_s: float = 0.0
+    stalled_s: float = gauge(
+        "worker_stalled_seconds",
+        "How long a worker has been stalled although records are waiting. 0 if the stream is idle.",
+        default=0.0,
+    )
     stalled_at: str = ""
     unread: str | None = None
     routing_version: tuple[int, int] | None = None

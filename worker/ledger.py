@@ -13,11 +13,11 @@ from trilith.ingest.sources.passes import LABELS, pass_of
 from trilith.ingest.stream.events import COUNTER
 from trilith.model.assembly.assemble import select
 from trilith.model.recommender.impressions import CLICK, INPUTS
+from trilith.worker.counters import TrainingCounters
 from trilith.worker.errors import MetricsError
 from trilith.worker.metrics.earnings import columns_of
 from trilith.worker.metrics.heads import metrics_by_label
-from trilith.worker.quarantine import QuarantineState
-from trilith.worker.state import COUNTS, PassProgress, WorkerState
+from trilith.worker.state import PassProgress, WorkerState
 from trilith.worker.step import BatchResult
 from trilith.worker.stream.reader import LOST
 from trilith.worker.usability import Usability
@@ -49,7 +49,6 @@ SPOILER = "its numbers are too large for this model, and would spoil the gradien
 
 # How many predictions are scored in one call. Benchmark: benchmarks.train, lr_default_batch_vs_vw.
 _SCORED_TOGETHER = 8_192
-_SAVED = (*COUNTS, "event_ts_us", "passes")
 
 
 class Ledger:
@@ -57,9 +56,7 @@ class Ledger:
 
     validating: Whether predictions count in the metrics, which they do only in the first pass.
     positions: The offset counted so far in each partition. Replayed records are not counted again.
-    late: The number of examples more than `lateness_us` behind `event_ts_us`, the latest event time.
-    `retimed` counts examples whose event time was corrected, and `repeated` counts dropped duplicates.
-    `catalog_updates` counts the records that only changed attributes.
+    event_ts_us: The latest event time. An example is late if it is more than `lateness_us` behind it.
     Other objects may read `metrics` and `quarantine` between batches. `warn` reports each batch note once.
     """
 
@@ -85,10 +82,10 @@ class Ledger:
         self.warn: Callable[[str], None] = logging.getLogger(__name__).warning
         self._warned: set[str] = set()
         self.validating = True
-        self.examples = self.batches_dropped = self.positions_skipped = 0
+        self.examples = self.event_ts_us = 0
+        self.counters = TrainingCounters()
         self.positions: Positions = {}
         self.passes: PassProgress | None = None
-        self.event_ts_us = self.late = self.retimed = self.repeated = self.catalog_updates = 0
         self._max_unusable = max_unusable
         self._usability = Usability(max_unusable)
         self._lateness_us = lateness_us
@@ -130,7 +127,10 @@ class Ledger:
             metrics=self.metrics.to_dict(),
             quarantine=self.quarantine.state,
             positions=dict(self.positions),
-            **{name: getattr(self, name) for name in _SAVED},
+            examples=self.examples,
+            counters=replace(self.counters),
+            event_ts_us=self.event_ts_us,
+            passes=self.passes,
         )
 
     def restore(self, state: WorkerState) -> None:
@@ -140,23 +140,21 @@ class Ledger:
         """
         self.quarantine.restore(state.quarantine)
         self.positions = dict(state.positions)
-        for name in _SAVED:
-            setattr(self, name, getattr(state, name))
+        self.examples, self.counters = state.examples, replace(state.counters)
+        self.event_ts_us, self.passes = state.event_ts_us, state.passes
         # Unreadable metrics are reset too.
         with suppress(MetricsError):
             self.metrics.restore(state.metrics)
 
     def begin_at(self, state: WorkerState | None) -> None:
         """Reset the counts to zero, and ignore later replays of records that `state` already covers."""
-        self.metrics.begin_after({} if state is None else state.metrics)
-        self.examples = self.batches_dropped = self.positions_skipped = 0
-        self.late = self.retimed = self.repeated = self.catalog_updates = 0
-        self.positions = {} if state is None else dict(state.positions)
-        self.event_ts_us = 0 if state is None else state.event_ts_us
-        self.passes = None if state is None else state.passes
-        counted = QuarantineState() if state is None else state.quarantine
+        state = state or WorkerState({})
+        self.metrics.begin_after(state.metrics)
+        self.examples, self.counters = 0, TrainingCounters()
+        self.positions = dict(state.positions)
+        self.event_ts_us, self.passes = state.event_ts_us, state.passes
         self.quarantine.restore(
-            replace(counted, records=0, dropped_batches=0, dropped_positions=0, reasons={})
+            replace(state.quarantine, records=0, dropped_batches=0, dropped_positions=0, reasons={})
         )
 
     def forget_unusable(self) -> None:
@@ -180,9 +178,8 @@ class Ledger:
 
     def check_usable(self, *, has_ended: bool = False) -> None:
         """Raise UnusableDataError if too many recent records are unusable."""
-        self._usability.check(
-            has_ended=has_ended, has_learned=self.examples + self.catalog_updates > 0
-        )
+        has_learned = self.examples + self.counters.catalog_updates > 0
+        self._usability.check(has_ended=has_ended, has_learned=has_learned)
 
     def groups_of(self, records: MicroBatch) -> Mapping[str, GroupKeys] | None:
         """Return the columns that metrics are grouped by. Raises MetricsError if a column is missing."""
@@ -208,15 +205,17 @@ class Ledger:
         is_new = self._move_to(batch.spans, records.skipped)
         if is_new and self.validating:
             self._judge(prepared, learned)
-            self.repeated += prepared.repeated
-            self.catalog_updates += 0 if prepared.updates is None else prepared.updates.records
+            self.counters.repeated += prepared.repeated
+            if prepared.updates is not None:
+                self.counters.catalog_updates += prepared.updates.records
             if self._observer is not None:
                 dropped = 0 if learned.dropped is None else batch.size
                 self._observer.reject(len(records.rejected) + dropped)
             if self._on_scored is not None and (learned.dropped is not None or not batch.size):
                 self._on_scored(records, None)
         if learned.dropped is not None:
-            self.batches_dropped += self.quarantine.drop_batch(batch.spans, learned.dropped)
+            is_counted = self.quarantine.drop_batch(batch.spans, learned.dropped)
+            self.counters.batches_dropped += is_counted
             return 0
         if not is_new or learned.probabilities is None or batch.labels is None:
             return 0
@@ -264,10 +263,10 @@ class Ledger:
             if self._on_scored is not None and batch.size:
                 self._on_scored(records, scored)
         self._record_times(times_us)
-        self.retimed += prepared.retimed
+        self.counters.retimed += prepared.retimed
         updates = int(np.count_nonzero(is_update))
         self.examples += size - updates
-        self.catalog_updates += updates
+        self.counters.catalog_updates += updates
         if self._on_batch is not None:
             self._on_batch(prepared.records, as_logged, probabilities)
         return size - updates
@@ -377,7 +376,7 @@ class Ledger:
             return
         clock = np.maximum(np.maximum.accumulate(event_ts_us), self.event_ts_us)
         if self._lateness_us is not None and self.validating:
-            self.late += int(np.count_nonzero(clock - event_ts_us > self._lateness_us))
+            self.counters.late += int(np.count_nonzero(clock - event_ts_us > self._lateness_us))
         self.event_ts_us = int(clock[-1])
 
     def _move_to(self, spans: Spans, skipped: int) -> bool:
@@ -388,5 +387,5 @@ class Ledger:
             if span.end > self.positions.get(span.partition, 0)
         }
         self.positions.update(moved)
-        self.positions_skipped += skipped if moved else 0
+        self.counters.passed_over += skipped if moved else 0
         return bool(moved)

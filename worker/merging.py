@@ -5,11 +5,13 @@ from __future__ import annotations
 from collections import Counter
 from typing import TYPE_CHECKING, Any
 
+from trilith.base.metrics import summed
+from trilith.worker.counters import TrainingCounters
 from trilith.worker.errors import MetricsError, WorkerStateError
 from trilith.worker.metrics.heads import new_metrics
 from trilith.worker.metrics.spec import MetricsSpec
 from trilith.worker.quarantine import QuarantineState, bounded
-from trilith.worker.state import COUNTS, WorkerState
+from trilith.worker.state import WorkerState
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping, Sequence
@@ -29,7 +31,8 @@ def merge_states(states: Sequence[WorkerState]) -> WorkerState | None:
         quarantine=_quarantine([state.quarantine for state in states]),
         positions=_furthest(state.positions for state in states),
         event_ts_us=max(state.event_ts_us for state in states),
-        **{name: sum(getattr(state, name) for state in states) for name in COUNTS},
+        examples=sum(state.examples for state in states),
+        counters=summed(TrainingCounters, (state.counters for state in states)),
         # An assignment that has ended keeps its progress, however many records it covered.
         passes=max(passes, key=lambda one: (one.generation, one), default=None),
     )

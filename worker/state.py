@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple, Self
 
 import msgpack
 
+from trilith.worker.counters import TrainingCounters
 from trilith.worker.errors import WorkerStateError
 from trilith.worker.quarantine import QuarantineState
 
@@ -27,9 +28,10 @@ _HEADER = struct.Struct("<BQ")
 _MOST_BYTES = 64 << 20
 # Level 6 is 2 to 6% smaller but takes at least twice as long.
 _LEVEL = 1
-# The counts that add up over workers. The rare ones are saved only if they are not zero.
-_RARE = ("repeated", "catalog_updates")
-COUNTS = ("examples", "batches_dropped", "positions_skipped", "late", "retimed", *_RARE)
+# Every state has these numbers, in this order. Other counters are saved only if they are not zero.
+_REQUIRED = ("examples", "batches_dropped", "positions_skipped", "event_ts_us", "late", "retimed")
+_SAVED_AS = {name: name for name in TrainingCounters().counts()}
+_SAVED_AS["passed_over"] = "positions_skipped"
 
 
 class PassProgress(NamedTuple):
@@ -64,21 +66,15 @@ class WorkerState:
     """A worker's stream offsets and metrics as of its last batch. Another thread may safely encode it.
 
     `positions` holds the offset reached in each partition. `examples` counts examples trained on, without
-    replays, and `positions_skipped` the records in skipped ranges. `metrics` is the result of
-    ProgressiveMetrics.to_dict. For the other fields, see worker.ledger.Ledger.
+    replays. `metrics` is the result of ProgressiveMetrics.to_dict. For the other fields, see worker.ledger.Ledger.
     """
 
     metrics: Mapping[str, Any]
     quarantine: QuarantineState = field(default_factory=QuarantineState)
     positions: Positions = field(default_factory=dict)
     examples: int = 0
-    batches_dropped: int = 0
-    positions_skipped: int = 0
+    counters: TrainingCounters = field(default_factory=TrainingCounters)
     event_ts_us: int = 0
-    late: int = 0
-    retimed: int = 0
-    repeated: int = 0
-    catalog_updates: int = 0
     passes: PassProgress | None = None
 
     def without(self, partitions: Positions) -> Self:
@@ -98,13 +94,10 @@ class WorkerState:
                 "metrics": self.metrics,
                 "quarantine": asdict(self.quarantine),
                 "positions": self.positions,
+                **dict.fromkeys(_REQUIRED, 0),
                 "examples": self.examples,
-                "batches_dropped": self.batches_dropped,
-                "positions_skipped": self.positions_skipped,
                 "event_ts_us": self.event_ts_us,
-                "late": self.late,
-                "retimed": self.retimed,
-                **{name: one for name in _RARE if (one := getattr(self, name))},
+                **{_SAVED_AS[name]: n for name, n in self.counters.counts().items() if n},
                 **({"passes": self.passes[:-1]} if self.passes else {}),
             }
         )
@@ -125,7 +118,11 @@ class WorkerState:
                 quarantine=_quarantine(found["quarantine"]),
                 positions=_counts(found["positions"]),
                 # States of older versions lack some of these.
-                **{name: int(found.get(name, 0)) for name in (*COUNTS, "event_ts_us")},
+                examples=int(found.get("examples", 0)),
+                event_ts_us=int(found.get("event_ts_us", 0)),
+                counters=TrainingCounters(
+                    **{name: int(found.get(saved, 0)) for name, saved in _SAVED_AS.items()}
+                ),
                 passes=PassProgress(*found["passes"]) if "passes" in found else None,
             )
         except (ValueError, TypeError, KeyError, OverflowError, zlib.error, struct.error) as error:

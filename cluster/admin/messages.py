@@ -108,13 +108,11 @@ class ReportCodec:
                 f"{sorted(unpaired)}"
             )
         self._values = attrgetter(*self._names)
-        # Precompute which fields are optional and which need converting, with their positions.
-        rules = [(place, name, *_rule(described[name])) for place, name in enumerate(self._names)]
-        self._optional = [
-            (place, name) for place, name, *_ in rules if described[name].has_presence
-        ]
-        self._to_encode = [(name, notify) for _, name, notify, _ in rules if notify is not None]
-        self._to_read = [(place, read) for place, _, _, read in rules if read is not None]
+        # Precompute which fields are optional and which need converting.
+        rules = {name: _rule(described[name]) for name in self._names}
+        self._optional = [name for name in self._names if described[name].has_presence]
+        self._to_encode = [(name, encode) for name, (encode, _) in rules.items() if encode]
+        self._to_read = [(name, read) for name, (_, read) in rules.items() if read]
 
     def said(self, report: object) -> dict[str, Any]:
         """Return the message's fields as a dict, which protobuf also accepts for a nested message."""
@@ -125,14 +123,12 @@ class ReportCodec:
         return said
 
     def read(self, message: Message) -> Any:
-        values = list(self._values(message))
-        for place, name in self._optional:
-            if not message.HasField(name):
-                values[place] = None
-        for place, read in self._to_read:
-            if values[place] is not None:
-                values[place] = read(values[place])
-        return self.report(*values)
+        values = dict(zip(self._names, self._values(message), strict=True))
+        values |= {name: None for name in self._optional if not message.HasField(name)}
+        for name, read in self._to_read:
+            if values[name] is not None:
+                values[name] = read(values[name])
+        return self.report(**values)
 
 
 def _rule(field: Any) -> tuple[_Change | None, _Change | None]:

@@ -5,6 +5,8 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Literal
 
+from trilith.base.metrics import counter, gauge, status_record
+
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
@@ -91,7 +93,7 @@ class Operation:
     cancellable: bool
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True, kw_only=True)
 class JobStatus:
     """A summary of a running job.
 
@@ -107,17 +109,24 @@ class JobStatus:
     version: str
     pid: int
     host: str
-    started_us: int
+    started_us: int = gauge(
+        "job_start_timestamp_seconds", "Start time of the coordinator, in Unix seconds."
+    )
     now_us: int
     state: str
     paused: Sequence[Pausable]
     generation: int
     epoch: int
-    examples: int
+    examples: int = counter("training_examples", "Examples trained on.")
     examples_per_s: float
-    event_ts_us: int
+    event_ts_us: int = gauge(
+        "training_event_timestamp_seconds",
+        "Event time of the newest example read, in Unix seconds.",
+    )
     metrics: Mapping[str, float | None]
-    quarantined: Mapping[str, int]
+    quarantined: Mapping[str, int] = counter(
+        "training_quarantined", "Invalid records that were not trained on, by reason.", by="reason"
+    )
     skips: Skips
     shards: Sequence[ShardStatus]
     replicas: Sequence[ReplicaStatus]
@@ -126,7 +135,7 @@ class JobStatus:
     models: Sequence[ServedModel] = ()
     problems: Sequence[Problem] = ()
     operations: Sequence[Operation] = ()
-    active_workers: int = 0
+    active_workers: int = gauge("workers_active", "Workers that own partitions.", default=0)
     idle_workers_reason: str = ""
 
     @property
@@ -257,7 +266,7 @@ class Trainer:
 
     state: alive; silent (missed lock renewals); replacing (its cluster is restarting a dead coordinator);
         ended (exited normally at ended_us); vanished (died); unknown (its store is unreadable).
-    silent_s: Seconds since the job last renewed its lock. Fields that are not known keep their defaults.
+    Fields that are not known keep their defaults.
     """
 
     job: str
@@ -265,27 +274,32 @@ class Trainer:
     state: TrainerState
     host: str = ""
     pid: int = 0
-    silent_s: float | None = None
+    silent_s: float | None = gauge(
+        "model_trainer_silent_seconds",
+        "Time since the job that trains a model last renewed its lease.",
+        default=None,
+    )
     ended_us: int | None = None
 
 
-@dataclass(frozen=True, slots=True)
+@status_record
 class ServedModel:
     """One of the models that a job's replicas serve. A field is None if it is not known.
 
-    `label` is "live", or "candidate" for a challenger. `share` is its fraction of the requests that name no
-    model. `ready` counts the replicas that can serve it, and `age_s` is the age of its weights. `behind_s` is
-    how far its training data lags that of the freshest model, on the worst replica. `answers` counts its
-    predictions since multi-model serving began. `fault` explains why it is stale or not ready.
+    `label` is "live", or "candidate" for a challenger. `behind_s` is how far its training data lags that of
+    the freshest model, on the worst replica. `answers` counts its predictions since multi-model serving began.
+    `fault` explains why it is stale or not ready.
     """
 
     name: str
     label: Literal["live", "candidate"]
-    share: float
-    ready: int
+    share: float = gauge("model_share", "A model's share of the requests that name no model.")
+    ready: int = gauge("model_ready", "Number of replicas that can serve a model.")
     replicas: int
     behind_s: float | None
-    age_s: float | None
+    age_s: float | None = gauge(
+        "model_age_seconds", "Age of a model's weights. It grows while the model's stream is idle."
+    )
     answers: int
     fault: str | None = None
     score: ModelScore | None = None

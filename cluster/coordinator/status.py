@@ -20,6 +20,7 @@ if TYPE_CHECKING:
     from trilith.cluster.coordinator.reports import GuardStatus, Pausable, ServedModel
     from trilith.ps.status import ShardStatus
     from trilith.serving.heartbeat import ReplicaHeartbeat
+    from trilith.worker.heartbeat import WorkerHeartbeat
 
 
 def job_status(
@@ -38,8 +39,7 @@ def job_status(
         job.members.merged() if job.lifecycle.stopped.is_set() else job.members.recently_merged()
     )
     metrics = metrics_of(stream, job.plan.train.metrics)
-    live = job.ownership.live()
-    reports = [report for worker, report in job.members.workers().items() if worker in live]
+    reports = live_worker_heartbeats(job)
     state = doing or state_of(coordinator, paused)
     is_learning = doing is None and "training" not in paused and not job.lifecycle.stopped.is_set()
     return JobStatus(
@@ -106,6 +106,11 @@ def standby_faults(coordinator: Coordinator) -> dict[int, str]:
         for instance in job.fleet.instances(shard)
         if (one := seen.get(instance.name)) is not None and one.last_error
     }
+
+
+def live_worker_heartbeats(job: CoordinatorContext) -> list[WorkerHeartbeat]:
+    live = job.ownership.live()
+    return [heartbeat for worker, heartbeat in job.members.workers().items() if worker in live]
 
 
 def replica_heartbeats(job: CoordinatorContext) -> list[ReplicaHeartbeat]:

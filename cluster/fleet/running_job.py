@@ -4,15 +4,18 @@ from __future__ import annotations
 
 import threading
 from contextlib import suppress
-from typing import TYPE_CHECKING
+from itertools import chain
+from typing import TYPE_CHECKING, Any
 
 import xxhash
 
 from trilith.base.errors import PsError
+from trilith.base.metrics import summed
 from trilith.cluster.admin.job_target import JobTarget
 from trilith.cluster.admin.server import AdminServer
 from trilith.cluster.coordinator.pace import poll_s
 from trilith.cluster.coordinator.status import (
+    live_worker_heartbeats,
     replica_heartbeats,
     shard_statuses,
     standby_faults,
@@ -24,11 +27,14 @@ from trilith.cluster.status_page.learning_health import stalls
 from trilith.cluster.status_page.snapshot import DesiredProcesses, JobSnapshot
 from trilith.job.model_recipe import recipe_facts
 from trilith.job.training_setup import training_setup
+from trilith.ps.status import TableStats
 from trilith.serving.server.request_counts import RequestCounts
+from trilith.worker.counters import TrainingCounters
 from trilith.worker.metrics.diagnosis import Underperformance, underperformance
 from trilith.worker.metrics.loop_diagnosis import LoopProblem, loop_problem
-from trilith.worker.metrics.progress import RunProgress
+from trilith.worker.metrics.progress import LABEL_METRICS, RunProgress
 from trilith.worker.metrics.worker_skew import WorkerSkew
+from trilith.worker.state import WorkerState
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Sequence
@@ -162,13 +168,23 @@ class RunningJob:
         self.refresh()
         return self._snapshot(self.target.status())
 
+    def _embedding_tables(self) -> dict[int, list[TableStatus]]:
+        """Return the latest status of each shard's tables, without the state tables."""
+        return {
+            shard: [
+                table
+                for table in self._tables.get(shard, ())
+                if table.name not in self._state_tables
+            ]
+            for shard in range(self.coordinator.job.shards)
+        }
+
     def _problems(self, status: JobStatus) -> Sequence[Problem]:
         return problems_of(self._snapshot(status))
 
     def _snapshot(self, status: JobStatus) -> JobSnapshot:
         job, plan, page = self.coordinator.job, self.coordinator.plan, self._page
         stream = job.members.recently_merged()
-        live = job.ownership.live()
         absent, joining = unusable_processes(job), self._joining()
         # Decoding the window takes milliseconds, so check its noise only if it looks miscalibrated.
         is_off = abs((status.metrics.get("window_calibration") or 1.0) - 1.0) > MISCALIBRATED
@@ -182,13 +198,8 @@ class RunningJob:
             window_positives=0.0
             if window is None
             else window.metrics.examples * (window.metrics.click_rate or 0.0),
-            tables={
-                shard: [
-                    one for one in self._tables.get(shard, ()) if one.name not in self._state_tables
-                ]
-                for shard in range(job.shards)
-            },
-            workers=[one for number, one in job.members.workers().items() if number in live],
+            tables=self._embedding_tables(),
+            workers=live_worker_heartbeats(job),
             replicas=replica_heartbeats(job),
             absent=absent,
             leaders={shard: led.instance.name for shard, led in job.leaders.all().items()},
@@ -197,11 +208,7 @@ class RunningJob:
             joining=joining,
             is_replaced=self._is_replaced,
             lately=RequestCounts() if page is None else page.lately,
-            late=0 if stream is None else stream.late,
-            retimed=0 if stream is None else stream.retimed,
-            repeated=0 if stream is None else stream.repeated,
-            catalog_updates=0 if stream is None else stream.catalog_updates,
-            batches_dropped=0 if stream is None else stream.batches_dropped,
+            counters=TrainingCounters() if stream is None else stream.counters,
             underperformance=self._underperformance(status.shards),
             loop_problem=self._loop_problem(),
             evicts=plan.shards[0].evicts,
@@ -246,53 +253,37 @@ class RunningJob:
         job = self.coordinator.job
         state = "finished" if ended else "stopped" if stopped else self.target.state()
         shards = shard_statuses(self.coordinator) if shards is None else shards
-        tables = [
-            one
-            for shard in range(job.shards)
-            for one in self._tables.get(shard, ())
-            if one.name not in self._state_tables
-        ]
+        tables = summed(TableStats, chain.from_iterable(self._embedding_tables().values()))
         replicas = [heartbeat.status for heartbeat in job.members.replicas()]
-        live = job.ownership.live()
-        workers = [one for number, one in job.members.workers().items() if number in live]
+        workers = live_worker_heartbeats(job)
         found = () if ended or stopped else stalls(state, workers, self._joining())
         stream = job.members.merged() if ended or stopped else job.members.recently_merged()
         metrics = metrics_of(stream, job.plan.train.metrics)
         summary, ranking = summary_of(metrics), metrics.ranking()
-        store = job.store.status()
+        store, stream = job.store.status(), stream or WorkerState({})
+        quality: dict[str, Any] = {name: summary.get(name) for name in LABEL_METRICS}
         return RunProgress(
             elapsed_s=job.clock.monotonic_s() - self._began_s,
-            examples=0 if stream is None else stream.examples,
+            examples=stream.examples,
             recipe=recipe_facts(job.plan.recipe, job.plan.mode),
             examples_before=self._examples_before,
             examples_per_s=(
                 sum(worker.examples_per_s for worker in workers) if state == "training" else None
             ),
             event_ts_us=max((shard.event_ts_us for shard in shards), default=0),
-            auc=summary.get("auc"),
-            log_loss=summary.get("log_loss"),
-            normalized_entropy=summary.get("normalized_entropy"),
-            calibration=summary.get("calibration"),
-            window_auc=summary.get("window_auc"),
-            window_log_loss=summary.get("window_log_loss"),
-            rmse=summary.get("rmse"),
+            **quality,
             ranking={} if ranking is None else ranking.metrics(),
             retrieval=None if metrics.retrieval is None else metrics.retrieval.total(),
             has_labels=metrics.spec.has_labels,
-            rows=sum(table.rows for table in tables),
-            rows_admitted=sum(table.rows_admitted for table in tables),
-            rows_expired=sum(table.rows_expired for table in tables),
+            rows=tables.rows,
+            rows_admitted=tables.rows_admitted,
+            rows_expired=tables.rows_expired,
             epoch=max((shard.epoch for shard in shards), default=0),
             staleness_p50_s=_worst(replica.staleness_p50_s for replica in replicas),
             staleness_p99_s=_worst(replica.staleness_p99_s for replica in replicas),
-            batches_dropped=0 if stream is None else stream.batches_dropped,
-            late=0 if stream is None else stream.late,
-            retimed=0 if stream is None else stream.retimed,
-            repeated=0 if stream is None else stream.repeated,
-            catalog_updates=0 if stream is None else stream.catalog_updates,
-            passes=stream.passes.facts() if stream and stream.passes else None,
-            passed_over=0 if stream is None else stream.positions_skipped,
-            quarantined={} if stream is None else dict(stream.quarantine.reasons),
+            **stream.counters.counts(),
+            passes=stream.passes.facts() if stream.passes else None,
+            quarantined=dict(stream.quarantine.reasons),
             store=None if store is None else store.state,
             saved_epoch=None if store is None else store.committed_epoch,
             state=state,

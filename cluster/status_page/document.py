@@ -5,10 +5,13 @@ from __future__ import annotations
 import json
 import math
 from dataclasses import asdict
+from itertools import chain
 from typing import TYPE_CHECKING, Any
 
+from trilith.base.metrics import summed, values_of
 from trilith.cluster.status_page.health import problems_of
 from trilith.cluster.status_page.history import Sample
+from trilith.ps.status import TableStats
 from trilith.worker.metrics.worker_skew import WorkerSkew
 
 if TYPE_CHECKING:
@@ -44,8 +47,7 @@ def document(
         "generation": status.generation,
         "metrics": status.metrics,
         "quarantined": status.quarantined,
-        "repeated": job.repeated,
-        "catalog_updates": job.catalog_updates,
+        **job.counters.counts(),
         **WorkerSkew.of(status.shards)._asdict(),
         "active_workers": status.active_workers,
         "idle_workers_reason": status.idle_workers_reason,
@@ -111,14 +113,13 @@ def document(
 
 
 def _tables(job: JobSnapshot) -> list[dict[str, Any]]:
-    found: dict[str, dict[str, Any]] = {}
-    counts = ("rows", "rows_admitted", "rows_expired", "rows_evicted", "occurrences_refused")
-    for some in job.tables.values():
-        for table in some:
-            total = found.setdefault(table.name, {"table": table.name, **dict.fromkeys(counts, 0)})
-            for name in counts:
-                total[name] += getattr(table, name)
-    return list(found.values())
+    by_name: dict[str, list[TableStats]] = {}
+    for table in chain.from_iterable(job.tables.values()):
+        by_name.setdefault(table.name, []).append(table)
+    return [
+        {"table": name, **values_of(TableStats, summed(TableStats, parts))}
+        for name, parts in by_name.items()
+    ]
 
 
 def _history(series: SampleSeries) -> dict[str, Any]:

@@ -8,8 +8,9 @@ from typing import TYPE_CHECKING, NamedTuple
 
 import numpy as np
 
+from trilith.base.metrics import summed
 from trilith.cluster.status_page.trainers import is_own_model_live
-from trilith.serving.server.request_counts import RequestCounts, sum_counts
+from trilith.serving.server.request_counts import RequestCounts
 
 if TYPE_CHECKING:
     from trilith.base.arrays import F32
@@ -80,7 +81,7 @@ class StatusHistory:
     def lately(self) -> RequestCounts:
         """The counts of the Predict requests received in the last 30 seconds."""
         with self._changing:
-            return sum_counts(requests for _, requests in self._lately)
+            return summed(RequestCounts, (requests for _, requests in self._lately))
 
     @property
     def latest(self) -> Sample:
@@ -131,13 +132,13 @@ class StatusHistory:
         """
         known = {(one.replica, one.process): one.counts.requests for one in job.replicas}
         heard = {replica for replica, _ in self._requests}
-        new = sum_counts(
+        new = [
             counts.since(self._requests.get((replica, process), RequestCounts()))
             for (replica, process), counts in known.items()
             if replica in heard
-        )
+        ]
         self._requests = known
-        return new
+        return summed(RequestCounts, new)
 
 
 def _sample(job: JobSnapshot, lately: RequestCounts, requests_per_s: float) -> Sample:

@@ -5,9 +5,10 @@ from __future__ import annotations
 from collections import Counter
 from typing import TYPE_CHECKING
 
+from trilith.base.metrics import summed
 from trilith.cluster.coordinator.reports import Problem
 from trilith.ingest.joiner.status import RECENT_MINUTES
-from trilith.serving.server.request_counts import sum_counts
+from trilith.serving.server.request_counts import RequestCounts
 from trilith.worker.metrics.progress import CATCHING_UP
 
 if TYPE_CHECKING:
@@ -46,7 +47,7 @@ def of_learning(job: JobSnapshot) -> Iterator[Problem]:
 
 
 def _of_impressions(job: JobSnapshot) -> Iterator[Problem]:
-    served = sum_counts(one.counts.requests for one in job.replicas)
+    served = summed(RequestCounts, (one.counts.requests for one in job.replicas))
     lost, lately = served.dropped_impressions, job.lately.dropped_impressions
     total = served.written_impressions + sum(lost.values())
     yield from _dropped("Replicas have", lost, total, lately)

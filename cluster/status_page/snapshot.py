@@ -6,6 +6,7 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
 from trilith.serving.server.request_counts import RequestCounts
+from trilith.worker.counters import TrainingCounters
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
@@ -32,7 +33,7 @@ class DesiredProcesses:
 
 @dataclass(frozen=True, slots=True)
 class JobSnapshot:
-    """The latest reports of all of a job's processes. See worker.metrics.progress.RunProgress for the counters.
+    """The latest reports of all of a job's processes.
 
     `window_positives` counts the last closed window's positive labels if it looks miscalibrated, else it is
     0. `tables`, `leaders` and `standby_faults` are keyed by shard. `absent` says why each failed process is
@@ -47,11 +48,7 @@ class JobSnapshot:
     workers: Sequence[WorkerHeartbeat] = ()
     replicas: Sequence[ReplicaHeartbeat] = ()
     joined: JoinCounts | None = None
-    late: int = 0
-    retimed: int = 0
-    repeated: int = 0
-    catalog_updates: int = 0
-    batches_dropped: int = 0
+    counters: TrainingCounters = field(default_factory=TrainingCounters)
     absent: Mapping[str, str] = field(default_factory=dict)
     leaders: Mapping[int, str] = field(default_factory=dict)
     standby_faults: Mapping[int, str] = field(default_factory=dict)

@@ -11,6 +11,7 @@ if TYPE_CHECKING:
     from collections.abc import Mapping
 
     from trilith.base.arrays import F32, U8, U32, U64
+    from trilith.ps.status import TableCounter
     from trilith.ps.stream import Positions
 
 
@@ -78,16 +79,6 @@ class FilterDelta:
     now_s: int
     lines: U32
     cells: U8
-
-
-@dataclass(frozen=True, slots=True)
-class TableCounter:
-    """A table's counters since training began. They survive restores."""
-
-    rows_admitted: int = 0
-    rows_expired: int = 0
-    rows_evicted: int = 0
-    occurrences_refused: int = 0
 
 
 @dataclass(frozen=True, slots=True)

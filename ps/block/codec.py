@@ -19,8 +19,9 @@ import numpy as np
 import xxhash
 
 from trilith.base.errors import CorruptBlockError, CorruptFileError, ForeignBlockError, ShapeError
-from trilith.ps.block.block import Block, DenseDelta, FilterDelta, TableCounter, TableDelta
+from trilith.ps.block.block import Block, DenseDelta, FilterDelta, TableDelta
 from trilith.ps.block.fields import Fields
+from trilith.ps.status import TableCounter
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator

@@ -10,7 +10,8 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
-from trilith.ps.block.block import Block, TableCounter
+from trilith.ps.block.block import Block
+from trilith.ps.status import TableCounter
 
 if TYPE_CHECKING:
     from collections.abc import Mapping

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+from dataclasses import asdict
 from typing import TYPE_CHECKING
 
 import numpy as np
 
 from trilith.base.errors import SpecError, UnknownTableError
+from trilith.base.metrics import summed
 from trilith.base.units import format_duration
 from trilith.ps.admission import AdmitAfter, AdmitWithProbability
 from trilith.ps.block.row_order import first_rows, order_key
@@ -15,7 +17,7 @@ from trilith.ps.kernels.layout import row_layout
 from trilith.ps.shard.buckets import bucket_of, even_shard_map
 from trilith.ps.state.counters import WindowedCounters, decode_counters
 from trilith.ps.state.names import decoded_names, name_tables_in
-from trilith.ps.status import InspectedRow, InspectedSlot, TableStatus
+from trilith.ps.status import InspectedRow, InspectedSlot, TableStats, TableStatus
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -102,14 +104,9 @@ def _table_status(spec: TableSpec, shards: Sequence[Shard]) -> TableStatus:
         if initializer.kind == "zeros"
         else f"{initializer.kind} {initializer.scale:g}",
         row_bytes=row_layout(spec.width, spec.state_width).stride * _WORD_BYTES,
-        rows=sum(one.rows for one in stats),
         rows_by_shard=[one.rows for one in stats],
         capacity_rows=None if spec.capacity_rows is None else spec.capacity_rows * len(shards),
-        rows_admitted=sum(one.rows_admitted for one in stats),
-        rows_expired=sum(one.rows_expired for one in stats),
-        rows_evicted=sum(one.rows_evicted for one in stats),
-        occurrences_refused=sum(one.occurrences_refused for one in stats),
-        allocated_bytes=sum(one.allocated_bytes for one in stats),
+        **asdict(summed(TableStats, stats)),
         slots={
             policy.slot: named_settings(features, spec.name, policy.slot, slot_settings(policy))
             for policy in spec.slots

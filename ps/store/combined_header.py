@@ -5,14 +5,16 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
+from trilith.base.metrics import summed
 from trilith.ps.admission import AdmissionFilter, AdmitAfter, enlarged
-from trilith.ps.block.block import Block, Cursor, DenseDelta, FilterDelta, TableCounter
+from trilith.ps.block.block import Block
 from trilith.ps.kernels.sketch import KEYS_PER_LINE, NARROW_CEILING
+from trilith.ps.status import TableCounter
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
 
-    from trilith.ps.block.block import Block
+    from trilith.ps.block.block import Block, Cursor, DenseDelta, FilterDelta
     from trilith.ps.stream import Positions
 
 _LEAST_COUNTED = 2  # an admission threshold below this needs no filter
@@ -89,11 +91,5 @@ def _summed(counters: Sequence[Mapping[str, TableCounter]]) -> dict[str, TableCo
     total: dict[str, TableCounter] = {}
     for of_shard in counters:
         for name, counter in of_shard.items():
-            so_far = total.get(name, TableCounter())
-            total[name] = TableCounter(
-                rows_admitted=so_far.rows_admitted + counter.rows_admitted,
-                rows_expired=so_far.rows_expired + counter.rows_expired,
-                rows_evicted=so_far.rows_evicted + counter.rows_evicted,
-                occurrences_refused=so_far.occurrences_refused + counter.occurrences_refused,
-            )
+            total[name] = summed(TableCounter, (total.get(name, TableCounter()), counter))
     return total

@@ -11,12 +11,11 @@ from trilith.base.arrays import for_kernel
 from trilith.base.errors import SpecError
 from trilith.base.jit.direct import resolved_once
 from trilith.ps.admission import AdmissionFilter
-from trilith.ps.block.block import TableCounter
 from trilith.ps.kernels import index, pull, push
 from trilith.ps.kernels.initialize import ZEROS
 from trilith.ps.kernels.optimize import HYPER_WIDTH, KALMAN
-from trilith.ps.messages import TableStats
 from trilith.ps.optimizers import FtrlProximal
+from trilith.ps.status import TableCounter, TableStats
 from trilith.ps.table import bulk
 from trilith.ps.table.arrays import FLOAT32, UINT32, as_fids, scratch
 from trilith.ps.table.capacity import excess_rows, make_room

@@ -4,9 +4,11 @@ from __future__ import annotations
 
 from bisect import bisect_left
 from collections import Counter
-from dataclasses import dataclass, field
-from itertools import accumulate
+from dataclasses import dataclass
+from itertools import accumulate, pairwise
 from typing import TYPE_CHECKING
+
+from trilith.base.metrics import counter
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
@@ -27,20 +29,30 @@ QUEUE_FULL, WRITE_FAILED, TOO_LARGE, INVALID = DROP_REASONS
 
 @dataclass(frozen=True, slots=True)
 class RequestCounts:
-    """The Predict requests since the server started.
+    """The Predict requests since the server started, and the impressions of Predict and Recommend.
 
-    by_code: Counts by gRPC status. total_s: The sum of their latencies.
     by_latency: Non-cumulative counts per LATENCY_BUCKETS_S bucket plus overflow, or empty if none were timed.
-    unused_impressions: Impressions discarded because the response was not used, including Recommend's.
-    written_impressions, dropped_impressions: The other impressions. Dropped ones are counted by reason.
+    total_s: The sum of the latencies.
     """
 
-    by_code: Mapping[str, int] = field(default_factory=dict)
+    by_code: Mapping[str, int] = counter(
+        "serving_predictions", "Predict requests, by gRPC status.", by="code"
+    )
     by_latency: tuple[int, ...] = ()
     total_s: float = 0.0
-    unused_impressions: int = 0
-    written_impressions: int = 0
-    dropped_impressions: Mapping[str, int] = field(default_factory=dict)
+    unused_impressions: int = counter(
+        "serving_unused_impressions",
+        "Impressions that a replica discarded because the client did not use the response.",
+    )
+    written_impressions: int = counter(
+        "serving_written_impressions", "Impressions that a replica wrote to the impression stream."
+    )
+    dropped_impressions: Mapping[str, int] = counter(
+        "serving_dropped_impressions",
+        "Impressions that a replica could not write, by reason.",
+        by="reason",
+        keys=DROP_REASONS,  # rate() misses the first value of a new series
+    )
 
     @property
     def responded(self) -> int:
@@ -58,11 +70,15 @@ class RequestCounts:
         by_latency = tuple(n - m for n, m in zip(self.by_latency, earlier, strict=False))
         if min((*by_code.values(), *by_latency), default=0) < 0:
             return self
-        unused = self.unused_impressions - before.unused_impressions
-        written = self.written_impressions - before.written_impressions
         dropped = Counter(self.dropped_impressions) - Counter(before.dropped_impressions)
-        total_s = self.total_s - before.total_s
-        return RequestCounts(by_code, by_latency, total_s, unused, written, dict(dropped))
+        return RequestCounts(
+            by_code=by_code,
+            by_latency=by_latency,
+            total_s=self.total_s - before.total_s,
+            unused_impressions=self.unused_impressions - before.unused_impressions,
+            written_impressions=self.written_impressions - before.written_impressions,
+            dropped_impressions=dict(dropped),
+        )
 
     def percentile_s(self, percent: float) -> float | None:
         """Estimate a latency percentile from the buckets, or return None if there were no requests."""
@@ -102,27 +118,10 @@ def request_counts(samples: Iterable[tuple[str, Mapping[str, str], float]]) -> R
             total_s += value
     counts = [upto[bound] for bound in sorted(upto)]
     return RequestCounts(
-        by_code,
-        tuple(here - below for here, below in zip(counts, [0, *counts], strict=False)),
-        total_s,
-        unused,
-        written,
-        dict(dropped),
+        by_code=by_code,
+        by_latency=tuple(here - below for below, here in pairwise([0, *counts])),
+        total_s=total_s,
+        unused_impressions=unused,
+        written_impressions=written,
+        dropped_impressions=dict(dropped),
     )
-
-
-def sum_counts(counts: Iterable[RequestCounts]) -> RequestCounts:
-    """Sum the request counts of several servers."""
-    by_code: dict[str, int] = {}
-    by_latency = [0] * (len(LATENCY_BUCKETS_S) + 1)
-    total_s, unused, written, dropped = 0.0, 0, 0, Counter[str]()
-    for one in counts:
-        written += one.written_impressions
-        dropped.update(one.dropped_impressions)
-        unused += one.unused_impressions
-        for code, n in one.by_code.items():
-            by_code[code] = by_code.get(code, 0) + n
-        for place, n in enumerate(one.by_latency):
-            by_latency[place] += n
-        total_s += one.total_s
-    return RequestCounts(by_code, tuple(by_latency), total_s, unused, written, dict(dropped))

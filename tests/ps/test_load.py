@@ -10,9 +10,10 @@ import pytest
 
 from tests.ps.fids import fids_of, gradients, same_line_and_tag, same_lines
 from trilith.base.errors import ShapeError, TableFullError
-from trilith.ps.block.block import TableCounter, TableDelta
+from trilith.ps.block.block import TableDelta
 from trilith.ps.kernels import index
 from trilith.ps.optimizers import AdaGrad, Sgd
+from trilith.ps.status import TableCounter
 from trilith.ps.table import SlotPolicy, Table, TableSpec
 
 if TYPE_CHECKING:

@@ -220,9 +220,7 @@ def test_the_last_quarter_is_the_latest_quarter_of_the_examples() -> None:
 
 @pytest.mark.parametrize("seconds", [0, 1])
 def test_a_run_that_saw_nothing_still_has_a_report(seconds: int) -> None:
-    final = RunProgress(
-        *(float(seconds), 0, None, 0, None, None, None, None, None, None, 0, 0, 0, 1, None, None)
-    )
+    final = RunProgress(elapsed_s=float(seconds), epoch=1)
     seen = DemoResult(
         ProgressiveMetrics(), final, (final,) * seconds, Comparison(ManualClock(), TASTE), (), {}, 2
     )

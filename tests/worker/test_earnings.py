@@ -246,7 +246,7 @@ def test_every_display_leads_with_what_the_loop_earns():
     metrics = new_metrics(MetricsSpec(loop=LoopSpec("click")))
     metrics.earnings.update([log_of(slates(7, 1), RANDOM[:, None], served_randomly=RANDOM)])
     loop, problem = metrics.earnings.metrics(), loop_problem(metrics.earnings)
-    progress = RunProgress(*[1] * 16, loop=loop, loop_problem=problem)
+    progress = RunProgress(loop=loop, loop_problem=problem)
     job = job_at(900.0, np.random.default_rng(1))
     job = replace(
         job, status=replace(job.status, metrics=summary_of(metrics)), loop_problem=problem

@@ -88,7 +88,7 @@ def test_a_batch_that_is_not_finite_is_counted_and_reported(
         assert worker.learn(bad) == 0
     np.testing.assert_array_equal(shard.table("embedding").export().weights, weights)
     assert worker.learn(later) == 39
-    assert worker.ledger.batches_dropped == 1
+    assert worker.ledger.counters.batches_dropped == 1
     assert worker.ledger.examples == worker.ledger.metrics.totals().examples == 89
     assert shard.positions() == {"p": 99}
     line = json.loads(dead.read_text())
@@ -102,7 +102,7 @@ def test_examples_with_the_time_of_another_are_counted_once() -> None:
     [one] = prepared(records(0, 50))
     for _ in range(2):
         worker.learn(replace(one, retimed=3))
-    assert worker.ledger.retimed == worker.state.retimed == 3
+    assert worker.ledger.counters.retimed == worker.state.counters.retimed == 3
 
 
 def test_a_number_that_spoils_a_batch_costs_its_record() -> None:
@@ -116,7 +116,7 @@ def test_a_number_that_spoils_a_batch_costs_its_record() -> None:
         assert worker.learn(replace(one, batch=replace(one.batch, dense=dense))) == learned
     ledger = worker.ledger
     assert ledger.examples == ledger.metrics.totals().examples == 48
-    assert (ledger.quarantine.records, ledger.batches_dropped) == (2, 0)
+    assert (ledger.quarantine.records, ledger.counters.batches_dropped) == (2, 0)
     [reason] = ledger.quarantine.state.reasons
     assert "gradient" in reason
 
@@ -129,7 +129,7 @@ def test_a_batch_of_rejected_records_moves_the_position_and_is_no_loss(by_exampl
     assert shard.positions() == {"p": 5}
     assert worker.ledger.quarantine.records == 5
     assert worker.ledger.metrics.totals().examples == 0
-    assert worker.ledger.batches_dropped == 0
+    assert worker.ledger.counters.batches_dropped == 0
 
 
 def test_what_the_shards_reject_counts_for_nothing() -> None:
@@ -198,7 +198,7 @@ def test_late_is_what_comes_long_after_a_later_event(
         for _ in range(2):  # a repeat counts for nothing
             ledger.account(one, BatchResult(half))
     clocks = [max(times[: i + 1]) for i in range(len(times))]
-    assert ledger.late == sum(
+    assert ledger.counters.late == sum(
         clock - time > lateness for clock, time in zip(clocks, times, strict=True)
     )
     assert ledger.event_ts_us == clocks[-1]

@@ -10,6 +10,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from trilith.worker.counters import TrainingCounters
 from trilith.worker.errors import WorkerStateError
 from trilith.worker.merging import merge_states
 from trilith.worker.metrics.progressive import MetricsSpec, ProgressiveMetrics
@@ -41,11 +42,10 @@ def state_of(seed: int) -> WorkerState:
         QuarantineState(n, seed, 2, {"torn": n, f"r{seed % 3}": 1}, {"a": seed}, {"b": n}),
         {"a": seed, f"p{seed % 4}": n},
         n,
-        seed % 3,
-        seed % 11,
+        TrainingCounters(
+            batches_dropped=seed % 3, passed_over=seed % 11, late=seed % 5, retimed=seed % 3
+        ),
         event_ts_us=seed % 13,
-        late=seed % 5,
-        retimed=seed % 3,
     )
 
 
@@ -59,11 +59,11 @@ def plain(state: WorkerState | None) -> tuple[object, ...]:
         state.quarantine,
         state.positions,
         state.examples,
-        state.batches_dropped,
-        state.positions_skipped,
+        state.counters.batches_dropped,
+        state.counters.passed_over,
         state.event_ts_us,
-        state.late,
-        state.retimed,
+        state.counters.late,
+        state.counters.retimed,
     )
 
 

@@ -194,7 +194,7 @@ def test_what_comes_again_is_counted_apart() -> None:
     source = Delivered({"a": 40}, again={("a", 3): ("a", 1), ("a", 30): ("a", 1)})
     shard = new_shard()
     ledger = learn([shard], source, 8).ledger
-    assert (ledger.examples, ledger.repeated, ledger.quarantine.records) == (38, 2, 0)
+    assert (ledger.examples, ledger.counters.repeated, ledger.quarantine.records) == (38, 2, 0)
     assert ledger.metrics.totals().examples == 38
     assert ledger.positions == shard.positions() == {"a": 40}
 
@@ -203,7 +203,7 @@ def test_an_event_without_a_name_is_learned_from() -> None:
     again = {("a", offset): ("a", 0) for offset in range(1, 10)}
     source = Delivered({"a": 20}, again=again, unnamed=frozenset(range(3, 10)))
     shard = new_shard()
-    assert learn([shard], source, 4).ledger.repeated == 2
+    assert learn([shard], source, 4).ledger.counters.repeated == 2
     assert counted([shard])[identity("a", 0)] == 8
 
 
@@ -215,7 +215,7 @@ def test_an_event_is_remembered_for_its_window() -> None:
         )
         shard = new_shard(ttl_s=60)
         unique = replace(UNIQUE, within_s=60)
-        assert learn([shard], source, batch_size, unique=unique).ledger.repeated == repeats
+        assert learn([shard], source, batch_size, unique=unique).ledger.counters.repeated == repeats
         assert len(shard.table(UNIQUE.table_spec().name)) <= (61 if seconds == 1 else batch_size)
 
 
@@ -226,7 +226,7 @@ def test_examples_of_one_record_are_one_event() -> None:
     for batch_size in (3, 40):
         shard = new_shard()
         ledger = learn([shard], source, batch_size, unique=replace(UNIQUE, each=4)).ledger
-        assert (ledger.examples, ledger.repeated) == (20, 20)
+        assert (ledger.examples, ledger.counters.repeated) == (20, 20)
 
 
 def test_shards_elsewhere_know_what_was_learned() -> None:
@@ -239,5 +239,5 @@ def test_shards_elsewhere_know_what_was_learned() -> None:
             ledger = learn(handles, source, 4, staleness=staleness).ledger
             for handle in handles:
                 handle.close()
-        assert (ledger.examples, ledger.repeated) == (95, 5)
+        assert (ledger.examples, ledger.counters.repeated) == (95, 5)
         assert set(counted(held).values()) == {1.0}

@@ -168,7 +168,7 @@ def test_odd_values_give_finite_metrics(name, values):
 
 def test_every_display_shows_the_metrics():
     metrics, job = small_metrics(), job_at(900.0, np.random.default_rng(1))
-    progress = RunProgress(*[1] * 16, loop=metrics.earnings.metrics())
+    progress = RunProgress(loop=metrics.earnings.metrics())
     job = replace(job, status=replace(job.status, metrics=summary_of(metrics)))
     found = outcome("shop", progress, metrics, None)
     assert {name: found[name] for name in EXPECTED} == pytest.approx(EXPECTED)

@@ -208,5 +208,5 @@ def test_a_batch_that_is_ruled_out_whole_moves_the_position_and_nothing_else(kin
     assert learned == [20, 0, 20]
     assert shard.positions() == {"p": 60}
     ledger = worker.ledger
-    assert (ledger.positions_skipped, ledger.quarantine.records) == (20, 0)
+    assert (ledger.counters.passed_over, ledger.quarantine.records) == (20, 0)
     assert ledger.metrics.totals().examples == 40

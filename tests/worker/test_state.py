@@ -20,6 +20,7 @@ from trilith.base.clock import ManualClock
 from trilith.cluster.coordinator.stream_state import reset_metrics_notes
 from trilith.ingest.stream.events import EventChunk
 from trilith.ps.stream import Span
+from trilith.worker.counters import TrainingCounters
 from trilith.worker.errors import WorkerStateError
 from trilith.worker.metrics.progressive import MetricsSpec, ProgressiveMetrics
 from trilith.worker.quarantine import Quarantine, QuarantineState
@@ -106,9 +107,9 @@ def test_a_worker_that_resumes_ends_as_one_that_never_stopped(
     assert state is not None
     assert state == whole.state
     assert state.positions == {"p": END}
-    assert state.positions_skipped == 15
-    assert state.batches_dropped > 0
-    assert state.late > 0
+    assert state.counters.passed_over == 15
+    assert state.counters.batches_dropped > 0
+    assert state.counters.late > 0
 
 
 @pytest.mark.system
@@ -165,11 +166,8 @@ def full() -> WorkerState:
         quarantine=QuarantineState(3, 1, 20, {"bad": 3}, {"p": 9}, {"p": 30}),
         positions={"p": 30, "q#1": 7},
         examples=10,
-        batches_dropped=1,
-        positions_skipped=4,
+        counters=TrainingCounters(batches_dropped=1, passed_over=4, late=2, retimed=4),
         event_ts_us=5,
-        late=2,
-        retimed=4,
     )
 
 
@@ -183,7 +181,20 @@ def test_a_state_of_an_older_version_lacks_the_event_clock() -> None:
         for name, each in fields(guard=None).items()
         if name not in ("late", "event_ts_us", "retimed")
     }
-    assert WorkerState.decode(packed(old)) == replace(full(), event_ts_us=0, late=0, retimed=0)
+    counters = replace(full().counters, late=0, retimed=0)
+    assert WorkerState.decode(packed(old)) == replace(full(), event_ts_us=0, counters=counters)
+
+
+def test_counters_are_stored_under_their_released_names() -> None:
+    stored = {name: value for name, value in fields().items() if isinstance(value, int)}
+    assert stored == {
+        "examples": 10,
+        "batches_dropped": 1,
+        "positions_skipped": 4,
+        "event_ts_us": 5,
+        "late": 2,
+        "retimed": 4,
+    }
 
 
 def packed(found: object, *, length: int | None = None, version: int = 1) -> bytes:

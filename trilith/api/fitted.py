@@ -306,8 +306,9 @@ class Fitted:
             ]
         for note in (*plan.warnings, *notes):
             self._warn_once(note)
-        before, reasons, late = ledger.examples, ledger.quarantine.reasons, ledger.late
-        retimed, began_us, unchecked = ledger.retimed, engine.event_ts_us, ledger.metrics.unchecked
+        before, reasons = ledger.examples, ledger.quarantine.reasons
+        counted, began_us = replace(ledger.counters), engine.event_ts_us
+        unchecked = ledger.metrics.unchecked
         with one_blas_thread(), progress_line(lambda: ledger.examples - before) as show:
 
             def between_batches() -> None:
@@ -326,9 +327,9 @@ class Fitted:
         if has_repeated and metrics.unchecked >= _RISKY_PASSES * metrics.totals().examples:
             self._warn_once(f"the model may be overfitted: {OVERFITTED}")
         self.check_memory()
-        if new := ledger.retimed - retimed:
+        if new := ledger.counters.retimed - counted.retimed:
             warn(f"{new:,} records are far ahead in time, and were given their neighbors' time")
-        if new := ledger.late - late:
+        if new := ledger.counters.late - counted.late:
             how = "" if rows else "; to sort a file, pass source={'order_by': COLUMN}"
             warn(f"{new:,} examples are older than examples that were trained on before{how}")
         if engine.shards[0].trained.records == records and not is_resumed:

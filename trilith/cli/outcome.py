@@ -9,9 +9,11 @@ from rich.table import Table
 from rich.text import Text
 
 from trilith.base import formatting
+from trilith.base.metrics import declared_metrics
 from trilith.cli.output_files import write_output
 from trilith.cli.terminal.console import console
 from trilith.job.model_recipe import recipe_text
+from trilith.worker.counters import TrainingCounters
 from trilith.worker.metrics.loop_figures import loop_figures, source_rows
 from trilith.worker.metrics.verdict import (
     HEADINGS,
@@ -104,20 +106,11 @@ def outcome_table(found: dict[str, Any]) -> Table:
         table.add_row(f"  {len(reasons) - _REASONS_SHOWN} other reasons", f"{rest:,}")
     for cells in WorkerSkew(*(found[name] for name in WorkerSkew._fields)).shown():
         table.add_row(*cells)
-    if found["late"]:
-        table.add_row("late examples", f"{found['late']:,}")
-    if found["retimed"]:
-        table.add_row("outlier event times corrected", f"{found['retimed']:,}")
-    if found["repeated"]:
-        table.add_row("duplicate records skipped", f"{found['repeated']:,}")
-    if found["catalog_updates"]:
-        table.add_row("catalog updates", f"{found['catalog_updates']:,}")
+    for name, spec in declared_metrics(TrainingCounters).items():
+        if found[name]:
+            table.add_row(spec.title or name.replace("_", " "), f"{found[name]:,}")
     if "passes" in found:
         table.add_row(f"passes ({found['passes']['reason']})", f"{found['passes']['made']:g}")
-    if found["passed_over"]:
-        table.add_row("records skipped", f"{found['passed_over']:,}")
-    if found["batches_dropped"]:
-        table.add_row("batches dropped", f"{found['batches_dropped']:,}")
     if "digest" in found:
         table.add_row("digest", found["digest"])
     return table

@@ -20,9 +20,12 @@ from trilith.base import formatting
 from trilith.base.clock import SystemClock
 from trilith.base.jit.compilation import on_compile, task_progress
 from trilith.base.log_format import configure_logging, is_json, json_line
+from trilith.base.metrics import declared_metrics
 from trilith.base.units import Routine
 from trilith.cli.terminal.console import console
+from trilith.worker.counters import TrainingCounters
 from trilith.worker.metrics.loop_figures import loop_figures
+from trilith.worker.metrics.progress import LABEL_METRICS
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping
@@ -38,10 +41,7 @@ _LINE_EVERY_S = 5.0
 _PANEL_COLUMNS = 80 - len("^C")
 _BAR_COLUMNS = 16
 _TRAINING = "training"
-_OF_LABELS = (
-    *("auc", "log_loss", "normalized_entropy", "calibration"),
-    *("window_auc", "window_log_loss", "ranking", "rmse"),
-)
+_OF_LABELS = (*LABEL_METRICS, "ranking")
 _STYLES = {_TRAINING: "green", "finished": "green", "failed": "red"}
 
 
@@ -226,14 +226,7 @@ def progress_line(progress: RunProgress) -> str:
     parts.append(f"quarantined {sum(progress.quarantined.values()):,}")
     if progress.store is not None:
         parts.append(f"store {_store(progress)}")
-    if progress.late:
-        parts.append(f"late {progress.late:,}")
-    if progress.repeated:
-        parts.append(f"repeated {progress.repeated:,}")
-    if progress.catalog_updates:
-        parts.append(f"catalog updates {progress.catalog_updates:,}")
-    if progress.batches_dropped:
-        parts.append(f"batches dropped {progress.batches_dropped:,}")
+    parts += _count_texts(progress)
     if state_text(progress) != _TRAINING:
         parts.append(state_text(progress))
     if progress.stall:
@@ -284,15 +277,7 @@ def progress_panel(name: str, progress: RunProgress) -> RenderableType:
         grid.add_column()
     for row in zip_longest(stream.items(), quality.items(), model.items(), fillvalue=("", "")):
         grid.add_row(*(text for pair in row for text in (*pair, "")))
-    foot = [f"quarantined {sum(progress.quarantined.values()):,}"]
-    if progress.late:
-        foot.append(f"late {progress.late:,}")
-    if progress.repeated:
-        foot.append(f"repeated {progress.repeated:,}")
-    if progress.catalog_updates:
-        foot.append(f"catalog updates {progress.catalog_updates:,}")
-    if progress.batches_dropped:
-        foot.append(f"batches dropped {progress.batches_dropped:,}")
+    foot = [f"quarantined {sum(progress.quarantined.values()):,}", *_count_texts(progress)]
     if progress.store is not None:
         foot.append(f"store {_store(progress)}")
     title = Text.assemble(
@@ -329,6 +314,15 @@ def state_text(progress: RunProgress) -> str:
     if progress.held:
         return f"{state}, publishing held: {progress.held[0]}"
     return state if progress.is_publishing else f"{state}, publishing paused"
+
+
+def _count_texts(progress: RunProgress) -> list[str]:
+    """Format the nonzero counts that are monitored during a run, which are those that Prometheus gets."""
+    return [
+        f"{name.replace('_', ' ')} {count:,}"
+        for name, spec in declared_metrics(TrainingCounters).items()
+        if spec.series and (count := getattr(progress, name))
+    ]
 
 
 def _store(progress: RunProgress) -> str:

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import math
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Literal
+from typing import TYPE_CHECKING, Any, Literal
 
+from trilith.worker.counters import TrainingCounters
 from trilith.worker.metrics.worker_skew import WorkerSkew
 
 if TYPE_CHECKING:
@@ -17,6 +18,19 @@ if TYPE_CHECKING:
 
 # The phase of a job that has not reached its live stream yet.
 CATCHING_UP = "catching up with history"
+# The fields of RunProgress that hold one metric of the label's predictions.
+LABEL_METRICS = (
+    *("auc", "log_loss", "normalized_entropy", "calibration"),
+    *("window_auc", "window_log_loss", "rmse"),
+)
+# Earlier releases pickle a RunProgress as a list of these fields, which `trilith stop` gets from their jobs.
+_PICKLED_FIELDS = """
+    elapsed_s examples examples_per_s event_ts_us auc log_loss normalized_entropy calibration window_auc
+    window_log_loss rows rows_admitted rows_expired epoch staleness_p50_s staleness_p99_s batches_dropped late
+    retimed repeated passed_over quarantined store saved_epoch examples_before ranking rmse state is_publishing
+    allocated_bytes history held stall skew underperformance retrieval has_labels catalog_updates loop
+    loop_problem recipe passes
+"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -39,18 +53,12 @@ class HistoryProgress:
         return text
 
 
-@dataclass(frozen=True, slots=True)
-class RunProgress:
+@dataclass(slots=True, kw_only=True)
+class RunProgress(TrainingCounters):
     """The progress of a run at one moment. Rates and metrics are None until they are known.
 
     examples: Examples trained on so far, including `examples_before` from earlier runs.
-    quarantined: Rejected records, by reason.
-    batches_dropped: Batches whose gradient was not finite.
-    late: Examples more than source.lateness behind the latest event time. They were still trained on.
-    retimed: Examples whose event time was far ahead and was replaced by their neighbors'.
-    repeated: Duplicates that were skipped. passed_over: Records skipped by request or as non-events
-        (deletes).
-    catalog_updates: Records that only changed the attributes of an ID. passes: See PassProgress.facts().
+    quarantined: Rejected records, by reason. passes: See PassProgress.facts().
     window_*: Metrics of the last closed event-time window. ranking: Metrics within impressions.
     staleness_*: Seconds from reading an example to serving its update, over recent model updates.
     saved_epoch: The model version of this run's newest checkpoint. state: As in `ps-admin status`.
@@ -60,27 +68,22 @@ class RunProgress:
     loop: The metrics of what a closed loop earns, by name. recipe: See job.model_recipe.recipe_facts().
     """
 
-    elapsed_s: float
-    examples: int
-    examples_per_s: float | None
-    event_ts_us: int
-    auc: float | None
-    log_loss: float | None
-    normalized_entropy: float | None
-    calibration: float | None
-    window_auc: float | None
-    window_log_loss: float | None
-    rows: int
-    rows_admitted: int
-    rows_expired: int
-    epoch: int
-    staleness_p50_s: float | None
-    staleness_p99_s: float | None
-    batches_dropped: int = 0
-    late: int = 0
-    retimed: int = 0
-    repeated: int = 0
-    passed_over: int = 0
+    elapsed_s: float = 0.0
+    examples: int = 0
+    examples_per_s: float | None = None
+    event_ts_us: int = 0
+    auc: float | None = None
+    log_loss: float | None = None
+    normalized_entropy: float | None = None
+    calibration: float | None = None
+    window_auc: float | None = None
+    window_log_loss: float | None = None
+    rows: int = 0
+    rows_admitted: int = 0
+    rows_expired: int = 0
+    epoch: int = 0
+    staleness_p50_s: float | None = None
+    staleness_p99_s: float | None = None
     quarantined: Mapping[str, int] = field(default_factory=dict)
     store: Literal["ok", "failing"] | None = None
     saved_epoch: int | None = None
@@ -97,11 +100,19 @@ class RunProgress:
     underperformance: Underperformance | None = None
     retrieval: RetrievalSummary | None = None
     has_labels: bool = True
-    catalog_updates: int = 0
     loop: Mapping[str, float | None] = field(default_factory=dict)
     loop_problem: LoopProblem | None = None
     recipe: Mapping[str, object] = field(default_factory=dict)
     passes: Mapping[str, object] | None = None
+
+    def __setstate__(self, state: Any) -> None:
+        """Restore a pickle of any release. Fields that it lacks get their defaults."""
+        RunProgress.__init__(self)
+        is_list = isinstance(state, list)
+        pickled = zip(_PICKLED_FIELDS.split(), state, strict=False) if is_list else state[1].items()
+        for name, value in pickled:
+            if hasattr(self, name):
+                setattr(self, name, value)
 
     @property
     def finished(self) -> bool:

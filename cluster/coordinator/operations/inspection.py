@@ -2,15 +2,17 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
+from dataclasses import asdict, replace
 from typing import TYPE_CHECKING, TypeVar
 
 import numpy as np
 
 from trilith.base.errors import ShardUnavailableError
+from trilith.base.metrics import summed
 from trilith.cluster.coordinator.operation_tracker import NO_REPORTER
 from trilith.ps.block.row_order import order_key
 from trilith.ps.shard.buckets import bucket_of, even_shard_map
+from trilith.ps.status import TableStats
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -90,18 +92,12 @@ def _request_all(
 
 
 def _one_table(parts: Sequence[TableStatus]) -> TableStatus:
-    first = parts[0]
     capacities = [part.capacity_rows for part in parts if part.capacity_rows is not None]
     return replace(
-        first,
-        rows=sum(part.rows for part in parts),
+        parts[0],
         rows_by_shard=[rows for part in parts for rows in part.rows_by_shard],
         capacity_rows=sum(capacities) if capacities else None,
-        rows_admitted=sum(part.rows_admitted for part in parts),
-        rows_expired=sum(part.rows_expired for part in parts),
-        rows_evicted=sum(part.rows_evicted for part in parts),
-        occurrences_refused=sum(part.occurrences_refused for part in parts),
-        allocated_bytes=sum(part.allocated_bytes for part in parts),
+        **asdict(summed(TableStats, parts)),
     )
 
 

@@ -48,12 +48,12 @@ from trilith.worker.heartbeat_deltas import DeltaReceiver
 if TYPE_CHECKING:
     from trilith.cluster.fleet.ray.events_place import EventsPlace
     from trilith.cluster.fleet.ray.shipping import Shipped
-    from trilith.cluster.progress import RunProgress
     from trilith.ps.net.access import DataAccess
     from trilith.ps.store.resume import ResumeSpec
     from trilith.serving.heartbeat import DesiredReplicaState, ReplicaHeartbeat
     from trilith.worker.heartbeat import DesiredWorkerState, WorkerHeartbeat
     from trilith.worker.heartbeat_deltas import DesiredDelta, HeartbeatDelta
+    from trilith.worker.metrics.progress import RunProgress
 
     _Progress = tuple[RunProgress | None, dict[str, float]]
 

@@ -145,7 +145,18 @@ TABLES = [
         slots={3: "ttl 7 d", 5: "seen 3 times"},
     ),
     TableStatus(
-        "items", 8, 0, "sgd", "zeros", 64, 5, (5, 0), None, 5, 0, 0, 0, 1 << 20, {4: "all"}
+        name="items",
+        width=8,
+        state_width=0,
+        optimizer="sgd",
+        initializer="zeros",
+        row_bytes=64,
+        rows=5,
+        rows_by_shard=(5, 0),
+        capacity_rows=None,
+        rows_admitted=5,
+        allocated_bytes=1 << 20,
+        slots={4: "all"},
     ),
 ]
 

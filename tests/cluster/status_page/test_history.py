@@ -9,8 +9,9 @@ import pytest
 from numpy.random import default_rng
 
 from tests.cluster.status_page.synthetic import half_an_hour, job_at
+from trilith.base.metrics import summed
 from trilith.cluster.status_page.history import EVERY_S, StatusHistory
-from trilith.serving.server.request_counts import LATENCY_BUCKETS_S, RequestCounts, sum_counts
+from trilith.serving.server.request_counts import LATENCY_BUCKETS_S, RequestCounts
 
 if TYPE_CHECKING:
     from trilith.cluster.status_page.snapshot import JobSnapshot
@@ -54,7 +55,7 @@ def test_percentiles_are_read_off_the_buckets() -> None:
     by_latency = [0] * (len(LATENCY_BUCKETS_S) + 1)
     for seconds in took_s:
         by_latency[next(i for i, bound in enumerate(LATENCY_BUCKETS_S) if seconds <= bound)] += 1
-    counts = sum_counts([RequestCounts({"OK": 1_000}, tuple(by_latency))])
+    counts = summed(RequestCounts, [RequestCounts({"OK": 1_000}, tuple(by_latency))])
     assert counts.percentile_s(50) == pytest.approx(0.0055, rel=0.05)
     assert counts.percentile_s(99) == pytest.approx(0.0099, rel=0.05)
     assert RequestCounts().percentile_s(99) is None

@@ -6,11 +6,12 @@ import pytest
 
 from tests.cluster.status_page.test_health import WELL
 from trilith.base.clock import ManualClock
+from trilith.base.metrics import summed
 from trilith.cluster.status_page.health import problems_of
 from trilith.cluster.status_page.metrics import JobMetrics
 from trilith.ingest.joiner.records import JoinCounts
 from trilith.ingest.joiner.status import JoinStatus, JoinWatch
-from trilith.serving.server.request_counts import RequestCounts, sum_counts
+from trilith.serving.server.request_counts import RequestCounts
 
 
 def counts(written, dropped):
@@ -30,7 +31,7 @@ def job_with(total, lately):
 def test_drops_are_reported_while_they_happen_or_are_a_notable_share(written, is_current, levels):
     total = counts(written, {"too large": 1, "write failed": 4})
     before = counts(written, {"too large": 1}) if is_current else total
-    found = problems_of(job_with(total, sum_counts([total.since(before)])))
+    found = problems_of(job_with(total, summed(RequestCounts, [total.since(before)])))
     assert [one.level for one in found] == levels
     for one in found:
         reasons = "(write failed: 4, too large: 1)"

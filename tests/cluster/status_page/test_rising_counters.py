@@ -6,6 +6,7 @@ import pytest
 
 from tests.cluster.status_page.synthetic import half_an_hour
 from trilith.cluster.status_page.metrics import JobMetrics
+from trilith.worker.counters import TrainingCounters
 
 T = "training"
 
@@ -29,7 +30,9 @@ def test_counters_rise_only_by_new_work(is_resumed, readings, exported):
         status = replace(
             first.status, state=state, generation=generation, examples=count, shards=shards
         )
-        job = replace(first, status=status, late=count, is_resumed=is_resumed)
+        job = replace(
+            first, status=status, counters=TrainingCounters(late=count), is_resumed=is_resumed
+        )
         samples = {family.name: family.samples for family in metrics.collect()}
         names = ("training_examples", "training_late", "shard_pushes")
         found.append({samples[f"trilith_{name}"][0].value for name in names})

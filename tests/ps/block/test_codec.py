@@ -15,8 +15,9 @@ from hypothesis import strategies as st
 
 from tests.ps.block.equality import assert_same
 from trilith.base.errors import BlockError, CorruptBlockError, ForeignBlockError, ShapeError
-from trilith.ps.block.block import Block, Cursor, DenseDelta, FilterDelta, TableCounter, TableDelta
+from trilith.ps.block.block import Block, Cursor, DenseDelta, FilterDelta, TableDelta
 from trilith.ps.block.codec import MAGIC, VERSION, decode_block, encode_block
+from trilith.ps.status import TableCounter
 
 if TYPE_CHECKING:
     from collections.abc import Mapping

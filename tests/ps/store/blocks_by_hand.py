@@ -7,7 +7,8 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from trilith.ps.block.block import Block, Cursor, DenseDelta, FilterDelta, TableCounter, TableDelta
+from trilith.ps.block.block import Block, Cursor, DenseDelta, FilterDelta, TableDelta
+from trilith.ps.status import TableCounter
 from trilith.ps.store.base_format import section_ends
 from trilith.ps.store.base_writer import BaseWriter
 from trilith.ps.store.description import row_bytes

@@ -11,6 +11,7 @@ import xxhash
 
 from trilith.api.inline.original_ids import OriginalIds
 from trilith.api.inline.past_tables import PastTables
+from trilith.base.metrics import summed
 from trilith.cluster.fleet.job_processes import worker_settings
 from trilith.ingest.sources.parts import resume
 from trilith.ingest.sources.passes import pass_of, positions_in_all_passes
@@ -21,6 +22,7 @@ from trilith.job.opening.stream import open_stream
 from trilith.job.training_setup import training_setup
 from trilith.ps.client import RoutingClient
 from trilith.ps.shard.shard import Shard
+from trilith.ps.status import TableStats
 from trilith.serving.predict.predictor import Predictor
 from trilith.serving.replica.evidence import evidence_of
 from trilith.serving.replica.freshness import ModelVersion, ShardVersion
@@ -184,38 +186,22 @@ class InlineEngine:
         """Return the model's counts and metrics, as at the end of a job's run."""
         ledger, plan = self.ledger, self.plan
         total = ledger.metrics.totals()
-        tables = [
-            shard.table(table.name).stats()
-            for shard in self.shards
-            for table in shard.spec.tables
-            if not table.is_state
-        ]
+        names = [table.name for table in self.shards[0].spec.tables if not table.is_state]
+        stats = (shard.table(name).stats() for shard in self.shards for name in names)
+        tables = summed(TableStats, stats)
         return RunProgress(
-            elapsed_s=0.0,
             examples=ledger.examples,
             recipe=recipe_facts(plan.recipe, plan.mode),
-            examples_before=0,
-            examples_per_s=None,
             event_ts_us=self.event_ts_us,
             auc=total.auc,
             log_loss=total.log_loss,
             normalized_entropy=total.normalized_entropy,
             calibration=total.calibration,
-            window_auc=None,
-            window_log_loss=None,
-            rows=sum(table.rows for table in tables),
-            rows_admitted=sum(table.rows_admitted for table in tables),
-            rows_expired=sum(table.rows_expired for table in tables),
-            epoch=0,
-            staleness_p50_s=None,
-            staleness_p99_s=None,
-            batches_dropped=ledger.batches_dropped,
-            late=ledger.late,
-            retimed=ledger.retimed,
-            repeated=ledger.repeated,
-            catalog_updates=ledger.catalog_updates,
+            rows=tables.rows,
+            rows_admitted=tables.rows_admitted,
+            rows_expired=tables.rows_expired,
+            **ledger.counters.counts(),
             passes=ledger.passes.facts() if ledger.passes else None,
-            passed_over=ledger.positions_skipped,
             quarantined=ledger.quarantine.reasons,
             state="finished",
             underperformance=underperformance(

@@ -164,7 +164,7 @@ class SingleRecords:
         if doubted is not None and abs(found - doubted) <= self._max_jump_us:
             return found  # two records agree, so the stream has a gap
         self._doubted_us = found
-        self._engine.ledger.retimed += 1
+        self._engine.ledger.counters.retimed += 1
         return trained.event_ts_us
 
 

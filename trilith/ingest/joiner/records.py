@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
+from functools import partial
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
+from trilith.base.metrics import counter
 from trilith.ingest.arrow import arrow_array
 from trilith.ingest.joiner.keys import keys_of, request_keys
 from trilith.ingest.joiner.spec import ACTION, ITEM, ITEMS, REPORT, REQUEST, TIME, UNUSED, VALUE
@@ -31,6 +33,9 @@ BEFORE_ALL, AFTER_ALL = -(1 << 61), 1 << 61
 # These stand in NewActions.labels for the action REPORT, and for the action UNUSED of one item or of a whole
 # request. Real labels have lower numbers.
 REPORTED, UNUSED_ITEM, UNUSED_REQUEST = 253, 254, 255
+_unused = partial(
+    counter, "join_unused", "Impressions and actions that the joiner dropped, by reason."
+)
 
 
 @dataclass(slots=True)
@@ -47,21 +52,23 @@ class JoinCounts:
     counts the reports whose request, or one of whose items, was not waiting.
     """
 
-    impressions: int = 0
-    duplicates: int = 0
-    too_late: int = 0
-    unusable_impressions: int = 0
-    actions: int = 0
-    actions_late: int = 0
-    actions_alone: int = 0
-    unusable_actions: int = 0
-    examples: int = 0
-    corrections: int = 0
-    discarded: int = 0
+    impressions: int = counter("join_impressions", "Impressions that the joiner has read.")
+    duplicates: int = _unused(reason="duplicate")
+    too_late: int = _unused(reason="too late")
+    unusable_impressions: int = _unused(reason="unusable impression")
+    actions: int = counter("join_actions", "Actions that the joiner has read.")
+    actions_late: int = _unused(reason="action too late")
+    actions_alone: int = _unused(reason="action without impression")
+    unusable_actions: int = _unused(reason="unusable action")
+    examples: int = counter("join_examples", "Examples that the joiner has written.")
+    corrections: int = counter(
+        "join_corrections", "Examples that the joiner wrote again because a label arrived late."
+    )
+    discarded: int = _unused(reason="response not used")
     candidates: int = 0
     reports: int = 0
-    reports_missing: int = 0
-    reports_unmatched: int = 0
+    reports_missing: int = _unused(reason="report missing")
+    reports_unmatched: int = _unused(reason="report unmatched")
 
     @property
     def waiting(self) -> int:

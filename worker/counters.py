@@ -1,0 +1,43 @@
+"""The counts that each worker keeps about the records of its stream."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Any
+
+from trilith.base.metrics import counter, values_of
+
+
+@dataclass(slots=True, kw_only=True)
+class TrainingCounters:
+    """Counts that add up over workers, are saved in checkpoints, and appear in all reports of a run."""
+
+    late: int = counter(
+        "training_late",
+        "Examples that arrived later than source.lateness allows.",
+        title="late examples",
+    )
+    retimed: int = counter(
+        None,
+        "Examples whose event time was far ahead and was replaced by their neighbors'.",
+        title="outlier event times corrected",
+    )
+    repeated: int = counter(
+        "training_repeated",
+        "Records skipped as duplicates of earlier events (source.unique).",
+        title="duplicate records skipped",
+    )
+    catalog_updates: int = counter(
+        "training_catalog_updates",
+        "Records without a label that only changed the attributes of an ID.",
+    )
+    passed_over: int = counter(
+        None, "Records skipped by request or as non-events (deletes).", title="records skipped"
+    )
+    batches_dropped: int = counter(
+        "training_batches_dropped", "Batches dropped because their gradient was not finite."
+    )
+
+    def counts(self) -> dict[str, Any]:
+        """Return all counts by their names in JSON."""
+        return values_of(TrainingCounters, self)
