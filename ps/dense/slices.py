@@ -21,12 +21,12 @@ from trilith.ps.block.block import DenseDelta
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterator, Sequence
 
+    from trilith.ps.optimizers import Optimizer
+
 T = TypeVar("T")
 
 # 4 MiB. Smaller variables keep a single owner, which includes all layers of the default models.
 MIN_SLICED_SIZE = 1 << 20
-# These update each element by its own gradient and state, so slices train exactly as the whole variable does.
-_ELEMENTWISE_OPTIMIZERS = frozenset({"sgd", "momentum", "adagrad", "adam", "ftrl"})
 _KEY = re.compile(r"(.+)\[(\d+)/(\d+) of (\d+(?:x\d+)*)\]", re.DOTALL)
 
 
@@ -61,9 +61,9 @@ def is_large(size: int) -> bool:
     return size >= MIN_SLICED_SIZE
 
 
-def is_sliced(size: int, optimizer: str) -> bool:
+def is_sliced(size: int, optimizer: Optimizer) -> bool:
     """Return whether a dense variable of this size and optimizer is split across a job's shards."""
-    return is_large(size) and optimizer in _ELEMENTWISE_OPTIMIZERS
+    return is_large(size) and optimizer.is_elementwise
 
 
 @lru_cache(maxsize=1 << 16)

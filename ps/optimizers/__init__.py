@@ -9,8 +9,8 @@ from trilith.ps.optimizers.descent import Momentum, Sgd
 from trilith.ps.optimizers.ftrl import FtrlProximal, GroupLassoFtrl
 from trilith.ps.optimizers.kalman import BASE_RATE, GAINS, Kalman, RunningMean
 from trilith.ps.optimizers.quantiles import QuantileSketch
-from trilith.ps.optimizers.registry import OPTIMIZERS, optimizer_from_mapping, settings_of
-from trilith.ps.optimizers.spec import Optimizer, SampleMerger
+from trilith.ps.optimizers.registry import OPTIMIZERS, optimizer_from_mapping
+from trilith.ps.optimizers.spec import Optimizer, SampleMerger, settings_of
 from trilith.ps.optimizers.stacking import StackedRegression
 
 __all__ = [

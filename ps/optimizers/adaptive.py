@@ -3,20 +3,21 @@
 from __future__ import annotations
 
 import math
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from typing import TYPE_CHECKING, ClassVar
 
 import numpy as np
 
 from trilith.base.errors import SpecError
+from trilith.base.section import key, section
 from trilith.ps.kernels import optimize
 from trilith.ps.optimizers.spec import (
+    DECAY,
+    FRACTION,
     SMALLEST_DENOMINATOR,
     Optimizer,
-    check_decay,
-    check_denominator,
-    check_fraction,
-    check_rate,
+    Range,
+    learning_rate_key,
     packed,
 )
 
@@ -25,24 +26,42 @@ if TYPE_CHECKING:
 
 # A dense variable's decay is meant for batches, so this many per-example steps count as one update.
 _EXAMPLES_PER_UPDATE = 64
+_EPSILON = "Small constant added to the denominator for numerical stability."
+_SQUARES = Range(0.0, 1e15, "between 0 and 1e+15")
+_ADAM_EPSILON = Range(SMALLEST_DENOMINATOR, 1.0, "between 1e-10 and 1")
 
 
-@dataclass(frozen=True, slots=True)
+@section
 class _AdaGradBase(Optimizer):
     """The settings of both forms of AdaGrad.
 
     decay: Each update subtracts decay * (a - initial_accumulator) from the accumulator a, much like RMSProp.
     """
 
-    learning_rate: float = 0.05
-    initial_accumulator: float = 0.1
-    epsilon: float = 1e-8
-    decay: float = 0.0
+    learning_rate: float = learning_rate_key(0.05)
+    initial_accumulator: float = key(
+        "Initial sum of squared gradients. Higher values give smaller first steps.",
+        1.0,
+        default=0.1,
+        within=_SQUARES,
+    )
+    epsilon: float = key(_EPSILON, 1e-6, default=1e-8, within=_SQUARES)
+    decay: float = key(
+        "Fraction of the accumulated squared gradients that each update forgets. For dense weights, 64 "
+        "per-example updates count as one.",
+        1e-4,
+        default=0.0,
+        within=FRACTION,
+    )
 
     def __post_init__(self) -> None:
-        check_rate(self.name, "learning_rate", self.learning_rate)
-        check_denominator(self.name, self.initial_accumulator, self.epsilon)
-        check_fraction(self.name, "decay", self.decay)
+        Optimizer.__post_init__(self)
+        if math.sqrt(self.initial_accumulator) + self.epsilon < SMALLEST_DENOMINATOR:
+            raise SpecError(
+                f"{self.name}: with initial_accumulator {self.initial_accumulator!r} and epsilon "
+                f"{self.epsilon!r}, the first step could divide by zero; set epsilon to at least "
+                f"{SMALLEST_DENOMINATOR:g}, or initial_accumulator to its square"
+            )
 
     def __setstate__(self, values: list[float]) -> None:
         # Pickles of earlier releases have no decay.
@@ -65,6 +84,7 @@ class AdaGrad(_AdaGradBase):
 
     kind: ClassVar[int] = optimize.ADAGRAD
     name: ClassVar[str] = "adagrad"
+    is_elementwise: ClassVar[bool] = True
 
     def state_width(self, width: int) -> int:
         return width
@@ -90,7 +110,7 @@ class RowwiseAdaGrad(_AdaGradBase):
         return 1
 
 
-@dataclass(frozen=True, slots=True)
+@section
 class Adam(Optimizer):
     """Adam (Kingma and Ba 2015, Algorithm 1), applied lazily to each row.
 
@@ -98,22 +118,18 @@ class Adam(Optimizer):
     count, so every new ID starts the same way. State: both moments and the count, 2 * width + 1 floats.
     """
 
-    learning_rate: float = 0.001
-    beta1: float = 0.9
-    beta2: float = 0.999
-    epsilon: float = 1e-8
+    learning_rate: float = learning_rate_key(0.001)
+    beta1: float = key(
+        "Decay rate of the running mean of gradients.", 0.8, default=0.9, within=DECAY
+    )
+    beta2: float = key(
+        "Decay rate of the running mean of squared gradients.", 0.99, default=0.999, within=DECAY
+    )
+    epsilon: float = key(_EPSILON, 1e-6, default=1e-8, within=_ADAM_EPSILON)
 
     kind: ClassVar[int] = optimize.ADAM
     name: ClassVar[str] = "adam"
-
-    def __post_init__(self) -> None:
-        check_rate(self.name, "learning_rate", self.learning_rate)
-        check_decay(self.name, "beta1", self.beta1)
-        check_decay(self.name, "beta2", self.beta2)
-        if not SMALLEST_DENOMINATOR <= self.epsilon <= 1.0:
-            raise SpecError(
-                f"adam: epsilon is {self.epsilon!r}; set it between {SMALLEST_DENOMINATOR:g} and 1"
-            )
+    is_elementwise: ClassVar[bool] = True
 
     def state_width(self, width: int) -> int:
         return 2 * width + 1

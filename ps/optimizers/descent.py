@@ -2,27 +2,25 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
 from typing import TYPE_CHECKING, ClassVar
 
+from trilith.base.section import key, section
 from trilith.ps.kernels import optimize
-from trilith.ps.optimizers.spec import Optimizer, check_decay, check_rate, packed
+from trilith.ps.optimizers.spec import DECAY, Optimizer, learning_rate_key, packed
 
 if TYPE_CHECKING:
     from trilith.base.arrays import F32
 
 
-@dataclass(frozen=True, slots=True)
+@section
 class Sgd(Optimizer):
     """Gradient descent: w -= learning_rate * g. No state."""
 
-    learning_rate: float = 0.01
+    learning_rate: float = learning_rate_key(0.01)
 
     kind: ClassVar[int] = optimize.SGD
     name: ClassVar[str] = "sgd"
-
-    def __post_init__(self) -> None:
-        check_rate(self.name, "learning_rate", self.learning_rate)
+    is_elementwise: ClassVar[bool] = True
 
     def state_width(self, width: int) -> int:  # noqa: ARG002
         return 0
@@ -31,7 +29,7 @@ class Sgd(Optimizer):
         return packed(self.learning_rate)
 
 
-@dataclass(frozen=True, slots=True)
+@section
 class Momentum(Optimizer):
     """Gradient descent with momentum: v = momentum * v + g; w -= learning_rate * v.
 
@@ -39,16 +37,18 @@ class Momentum(Optimizer):
     row's velocity changes only when its feature ID occurs. State: v, one per coordinate.
     """
 
-    learning_rate: float = 0.01
-    momentum: float = 0.9
-    nesterov: bool = False
+    learning_rate: float = learning_rate_key(0.01)
+    momentum: float = key(
+        "Fraction of the previous step that is added to the next one.",
+        0.5,
+        default=0.9,
+        within=DECAY,
+    )
+    nesterov: bool = key("Whether to use Nesterov momentum.", True, default=False)
 
     kind: ClassVar[int] = optimize.MOMENTUM
     name: ClassVar[str] = "momentum"
-
-    def __post_init__(self) -> None:
-        check_rate(self.name, "learning_rate", self.learning_rate)
-        check_decay(self.name, "momentum", self.momentum)
+    is_elementwise: ClassVar[bool] = True
 
     def state_width(self, width: int) -> int:
         return width

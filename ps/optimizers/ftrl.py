@@ -2,32 +2,31 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from typing import TYPE_CHECKING, ClassVar, Self
 
-from trilith.base.errors import SpecError
+from trilith.base.section import key, section
 from trilith.ps.kernels import optimize
 from trilith.ps.optimizers.spec import (
+    PENALTY,
+    RATE,
     SMALLEST_DENOMINATOR,
     Optimizer,
-    check_penalty,
-    check_rate,
+    Range,
     packed,
 )
 
 if TYPE_CHECKING:
     from trilith.base.arrays import F32
 
-
-def _check_beta(owner: str, beta: float) -> None:
-    if not SMALLEST_DENOMINATOR <= beta <= 1e6:
-        raise SpecError(
-            f"{owner}: beta is {beta!r}; set it between {SMALLEST_DENOMINATOR:g} and 1e6 (typically 1). "
-            "At 0, a weight's first step would be alpha, however small its gradient"
-        )
+_BETA = Range(
+    SMALLEST_DENOMINATOR,
+    1e6,
+    "between 1e-10 and 1e6 (typically 1). At 0, a weight's first step would be alpha, however small its gradient",
+)
 
 
-@dataclass(frozen=True, slots=True)
+@section
 class FtrlProximal(Optimizer):
     """Per-coordinate FTRL-Proximal with L1 and L2 regularization (McMahan et al. 2013, Algorithm 1).
 
@@ -36,19 +35,18 @@ class FtrlProximal(Optimizer):
     the paper's algorithm. State: z, then n, per coordinate.
     """
 
-    alpha: float = 0.05
-    beta: float = 1.0
-    l1: float = 0.0
-    l2: float = 0.0
+    alpha: float = key("Learning rate of FTRL.", 0.1, default=0.05, within=RATE)
+    beta: float = key(
+        "FTRL smoothing. Higher values give smaller first steps.", 0.5, default=1.0, within=_BETA
+    )
+    l1: float = key(
+        "L1 penalty, which drives unimportant weights to 0.", 0.5, default=0.0, within=PENALTY
+    )
+    l2: float = key("L2 penalty, which keeps weights small.", 0.1, default=0.0, within=PENALTY)
 
     kind: ClassVar[int] = optimize.FTRL_PROXIMAL
     name: ClassVar[str] = "ftrl"
-
-    def __post_init__(self) -> None:
-        check_rate(self.name, "alpha", self.alpha)
-        _check_beta(self.name, self.beta)
-        check_penalty(self.name, "l1", self.l1)
-        check_penalty(self.name, "l2", self.l2)
+    is_elementwise: ClassVar[bool] = True
 
     def state_width(self, width: int) -> int:
         return 2 * width
@@ -67,7 +65,7 @@ class FtrlProximal(Optimizer):
         return replace(self, alpha=learning_rate)
 
 
-@dataclass(frozen=True, slots=True)
+@section
 class GroupLassoFtrl(FtrlProximal):
     """FTRL-Proximal with a sparse group lasso penalty, which can zero out whole rows.
 
@@ -78,14 +76,16 @@ class GroupLassoFtrl(FtrlProximal):
     l2 weights half the square, as in McMahan, not the square, as in Yue. State: z, then n, per coordinate.
     """
 
-    group_l21: float = 0.0
+    group_l21: float = key(
+        "Group lasso penalty, which drives entire unimportant embeddings to 0.",
+        0.01,
+        default=0.0,
+        within=PENALTY,
+    )
 
     kind: ClassVar[int] = optimize.GROUP_LASSO_FTRL
     name: ClassVar[str] = "group_lasso_ftrl"
-
-    def __post_init__(self) -> None:
-        FtrlProximal.__post_init__(self)
-        check_penalty(self.name, "group_l21", self.group_l21)
+    is_elementwise: ClassVar[bool] = False
 
     def hyper(self) -> F32:
         return packed(self.alpha, self.beta, self.l1, self.l2, self.group_l21)

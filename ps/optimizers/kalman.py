@@ -9,9 +9,10 @@ from typing import TYPE_CHECKING, ClassVar
 import numpy as np
 
 from trilith.base.errors import SpecError
+from trilith.base.section import key, section
 from trilith.ps.kernels import optimize
 from trilith.ps.kernels.kalman import KALMAN_REDUNDANCY, KALMAN_WEIGHT
-from trilith.ps.optimizers.spec import Optimizer, check_fraction, check_penalty, check_rate, packed
+from trilith.ps.optimizers.spec import FRACTION, PENALTY, RATE, Optimizer, packed
 
 if TYPE_CHECKING:
     from trilith.base.arrays import F32
@@ -26,7 +27,7 @@ _LARGEST_FIELDS = 65_536
 _SMALLEST_VARIANCE = np.float32(1e-12)
 
 
-@dataclass(frozen=True, slots=True)
+@section
 class Kalman(Optimizer):
     """An optimizer based on an extended Kalman filter with a diagonal covariance (Graepel et al. 2010,
     section 3).
@@ -44,24 +45,47 @@ class Kalman(Optimizer):
         change raises the variance again (ps.kernels.kalman.mature_variance).
     """
 
-    variance: float = 2.0
-    interaction: float = 2.0
-    forgetting: float = 0.02
-    redundancy: float = 0.125
-    gain_rate: float = 3e-4
+    variance: float = key(
+        "Prior variance of the logit, over all features. Higher values give larger steps.",
+        1.0,
+        default=2.0,
+        within=RATE,
+    )
+    interaction: float = key(
+        "Prior variance of the logit's pairwise interaction terms.", 1.0, default=2.0, within=RATE
+    )
+    forgetting: float = key(
+        "Variance added at each occurrence, so that linear weights keep adapting.",
+        0.1,
+        default=0.02,
+        within=PENALTY,
+    )
+    redundancy: float = key(
+        "How much faster variances shrink with each additional feature.",
+        0.0,
+        default=0.125,
+        within=PENALTY,
+    )
+    gain_rate: float = key(
+        "How fast the step size of each feature adapts (per-example updates).",
+        1e-3,
+        default=3e-4,
+        within=PENALTY,
+    )
     fields: int = 8
-    variance_floor: float = 0.01
+    variance_floor: float = key(
+        "Fraction of its initial variance that an embedding keeps. Near this floor, evidence of a change "
+        "raises the variance again. 0: the variance only shrinks.",
+        0.03,
+        default=0.01,
+        within=FRACTION,
+    )
 
     kind: ClassVar[int] = optimize.KALMAN
     name: ClassVar[str] = "kalman"
-    derived: ClassVar[frozenset[str]] = frozenset({"fields"})
 
     def __post_init__(self) -> None:
-        check_rate(self.name, "variance", self.variance)
-        check_rate(self.name, "interaction", self.interaction)
-        check_fraction(self.name, "variance_floor", self.variance_floor)
-        for key in ("forgetting", "redundancy", "gain_rate"):
-            check_penalty(self.name, key, getattr(self, key))
+        Optimizer.__post_init__(self)
         if not 1 <= self.fields <= _LARGEST_FIELDS:
             raise SpecError(
                 f"{self.name}: fields is {self.fields!r}, which is out of range; set it to the number "

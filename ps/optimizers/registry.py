@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from dataclasses import fields
 from typing import TYPE_CHECKING, Any
 
 from trilith.base.errors import SpecError
@@ -10,6 +9,7 @@ from trilith.ps.optimizers.adaptive import AdaGrad, Adam, RowwiseAdaGrad
 from trilith.ps.optimizers.descent import Momentum, Sgd
 from trilith.ps.optimizers.ftrl import FtrlProximal, GroupLassoFtrl
 from trilith.ps.optimizers.kalman import Kalman
+from trilith.ps.optimizers.spec import settings_of
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -31,16 +31,6 @@ OPTIMIZERS: Mapping[str, type[Optimizer]] = {
 }
 
 
-def settings_of(optimizer: type[Optimizer]) -> dict[str, Any]:
-    """Return an optimizer's configurable settings with their defaults, excluding derived fields."""
-    # Every optimizer is a dataclass, although the abstract base class is not typed as one.
-    return {
-        field.name: field.default
-        for field in fields(optimizer)  # type: ignore[arg-type]
-        if field.name not in optimizer.derived
-    }
-
-
 def optimizer_from_mapping(settings: Mapping[str, object]) -> Optimizer:
     """Build an optimizer from {"kind": name, key: value, ...}, using defaults for omitted keys.
 
@@ -52,16 +42,14 @@ def optimizer_from_mapping(settings: Mapping[str, object]) -> Optimizer:
             f"unknown optimizer kind {kind!r}; set it to one of {', '.join(OPTIMIZERS)}"
         )
     optimizer = OPTIMIZERS[kind]
-    defaults = settings_of(optimizer)
+    known = settings_of(optimizer)
     values: dict[str, Any] = {}
     for key, value in settings.items():
         if key == "kind":
             continue
-        if key not in defaults:
-            raise SpecError(
-                f"optimizer {kind} has no setting {key!r}; it takes {', '.join(defaults)}"
-            )
-        wants_bool = isinstance(defaults[key], bool)
+        if key not in known:
+            raise SpecError(f"optimizer {kind} has no setting {key!r}; it takes {', '.join(known)}")
+        wants_bool = isinstance(known[key].default, bool)
         if wants_bool != isinstance(value, bool) or not isinstance(value, (bool, int, float)):
             wanted = "true or false" if wants_bool else "a number"
             raise SpecError(f"optimizer {kind}: {key} is {value!r}; set it to {wanted}")

@@ -1,15 +1,16 @@
-"""The base class of optimizer specs, and validators for their hyperparameters."""
+"""The base class of optimizer specs, and the valid ranges of their settings."""
 
 from __future__ import annotations
 
-import math
 from abc import ABC, abstractmethod
-from dataclasses import replace
-from typing import TYPE_CHECKING, Any, ClassVar, Self
+from dataclasses import Field, fields, replace
+from functools import cache
+from typing import TYPE_CHECKING, Any, ClassVar, NamedTuple, Self
 
 import numpy as np
 
 from trilith.base.errors import ShapeError, SpecError
+from trilith.base.section import key
 from trilith.ps.kernels.optimize import HYPER_WIDTH, RUNNING_MEAN
 
 if TYPE_CHECKING:
@@ -17,25 +18,49 @@ if TYPE_CHECKING:
 
 # Outside these bounds, a float32 step can overflow on a valid gradient (1e15) or underflow to zero.
 SMALLEST_RATE = 1e-9
-_LARGEST_RATE = 1e6
 # The smallest denominator allowed in a step, for when all squared gradients have underflowed.
 SMALLEST_DENOMINATOR = 1e-10
-# Above this, a sum of squares would soon overflow.
-_LARGEST_PENALTY = 1e15
+
+
+class Range(NamedTuple):
+    """The valid values of a setting, and the advice that follows "set it" in the message for any other value."""
+
+    least: float
+    most: float
+    advice: str
+
+
+RATE = Range(SMALLEST_RATE, 1e6, "between 1e-09 and 1e+06")
+# Above 1e15, a sum of squares would soon overflow.
+PENALTY = Range(0.0, 1e15, "between 0 (off) and 1e+15")
+FRACTION = Range(0.0, 0.1, "between 0 (off) and 0.1")
+# A larger decay rounds to 1 in float32.
+DECAY = Range(0.0, 1.0 - 1e-7, "to at least 0 and at most 0.9999999, usually 0.9 to 0.999")
+
+
+def learning_rate_key(default: float) -> Any:
+    """Return the job-file key `learning_rate`, which several optimizers share."""
+    return key("Step size of the optimizer.", 0.1, default=default, within=RATE)
 
 
 class Optimizer(ABC):
     """An immutable, hashable description of an optimizer's hyperparameters and per-row state.
 
     `kind` selects the update rule in ps.kernels.optimize. hyper()[0] is the learning rate (FTRL's alpha).
+    A subclass declares each job-file setting with key(), and passes its Range as `within`.
     """
 
     __slots__ = ()
 
     kind: ClassVar[int]
     name: ClassVar[str]
-    # Fields that are derived from the model's features rather than configured.
-    derived: ClassVar[frozenset[str]] = frozenset()
+    # Whether each weight is updated by its own gradient and state alone, so that a variable can be sliced.
+    is_elementwise: ClassVar[bool] = False
+
+    def __post_init__(self) -> None:
+        for name, (least, most, advice) in _ranges(type(self)):
+            if not least <= (value := getattr(self, name)) <= most:
+                raise SpecError(f"{self.name}: {name} is {value!r}; set it {advice}")
 
     @abstractmethod
     def state_width(self, width: int) -> int:
@@ -114,47 +139,13 @@ def packed(*values: float) -> F32:
     return hyper
 
 
-def check_rate(owner: str, key: str, rate: float) -> None:
-    """Raise SpecError if a learning rate is outside the range that float32 steps can use."""
-    if not SMALLEST_RATE <= rate <= _LARGEST_RATE:
-        raise SpecError(
-            f"{owner}: {key} is {rate!r}; set it between {SMALLEST_RATE:g} and {_LARGEST_RATE:g}"
-        )
+def settings_of(optimizer: Any) -> dict[str, Field[Any]]:
+    """Return the fields of an optimizer, or of its class, that a job file can set."""
+    return {field.name: field for field in fields(optimizer) if field.metadata}
 
 
-def check_penalty(owner: str, key: str, strength: float) -> None:
-    """Raise SpecError if a regularization strength is negative, NaN or too large."""
-    if not 0.0 <= strength <= _LARGEST_PENALTY:
-        raise SpecError(
-            f"{owner}: {key} is {strength!r}; set it between 0 (off) and {_LARGEST_PENALTY:g}"
-        )
-
-
-def check_fraction(owner: str, key: str, fraction: float) -> None:
-    """Raise SpecError if a setting that must be a small fraction is outside [0, 0.1]."""
-    if not 0.0 <= fraction <= 0.1:
-        raise SpecError(f"{owner}: {key} is {fraction!r}; set it between 0 (off) and 0.1")
-
-
-def check_decay(owner: str, key: str, decay: float) -> None:
-    """Raise SpecError if a decay is outside [0, 1 - 1e-7]. Larger values round to 1 in float32."""
-    if not 0.0 <= decay <= 1.0 - 1e-7:
-        raise SpecError(
-            f"{owner}: {key} is {decay!r}; set it to at least 0 and at most 0.9999999, "
-            "usually 0.9 to 0.999"
-        )
-
-
-def check_denominator(owner: str, accumulator: float, epsilon: float) -> None:
-    """Raise SpecError if sqrt(accumulator) + epsilon could be zero, or either value is out of range."""
-    for key, value in (("initial_accumulator", accumulator), ("epsilon", epsilon)):
-        if not 0.0 <= value <= _LARGEST_PENALTY:
-            raise SpecError(
-                f"{owner}: {key} is {value!r}; set it between 0 and {_LARGEST_PENALTY:g}"
-            )
-    if math.sqrt(accumulator) + epsilon < SMALLEST_DENOMINATOR:
-        raise SpecError(
-            f"{owner}: with initial_accumulator {accumulator!r} and epsilon {epsilon!r}, the first step "
-            f"could divide by zero; set epsilon to at least {SMALLEST_DENOMINATOR:g}, or "
-            "initial_accumulator to its square"
-        )
+@cache
+def _ranges(optimizer: type) -> list[tuple[str, Range]]:
+    """Return the valid range of each setting. This is cached, because trilith.torch builds optimizers at every step."""
+    keys = {name: field.metadata for name, field in settings_of(optimizer).items()}
+    return [(name, about["within"]) for name, about in keys.items() if "within" in about]

@@ -67,7 +67,7 @@ def specs_by_shard(whole: ShardSpec, shards: int) -> tuple[ShardSpec, ...]:
 
 
 def _sliced(variable: DenseSpec, shards: int) -> Iterator[DenseSpec]:
-    if shards > 1 and is_sliced(variable.size, variable.optimizer.name):
+    if shards > 1 and is_sliced(variable.size, variable.optimizer):
         for shard in range(shards):
             yield replace(variable, held=Slice(variable.name, variable.shape, shard, shards))
     else:

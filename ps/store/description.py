@@ -102,7 +102,7 @@ def describe(specs: Sequence[ShardSpec]) -> ModelDescription:
                 state_size=variable.optimizer.state_width(variable.size),
                 optimizer=variable.optimizer.name,
                 parts=variable.parts,
-                sliced=is_sliced(variable.size, variable.optimizer.name),
+                sliced=is_sliced(variable.size, variable.optimizer),
             )
             for spec in specs
             for variable in spec.dense

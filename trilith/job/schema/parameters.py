@@ -2,15 +2,12 @@
 
 import difflib
 import inspect
+from dataclasses import Field
 from functools import reduce
 from operator import or_
 from typing import TYPE_CHECKING, Annotated, Any, Literal
 
-from pydantic import (
-    Discriminator,
-    PlainValidator,
-    WithJsonSchema,
-)
+from pydantic import Discriminator, PlainValidator, WithJsonSchema
 from pydantic_core import PydanticCustomError
 
 from trilith.base.errors import SpecError
@@ -27,55 +24,13 @@ if TYPE_CHECKING:
 else:
     ModelSection = Annotated[reduce(or_, MODELS.values()), Discriminator("kind")]
 
-# The description and an example of each optimizer setting.
-_OPTIMIZER_SETTINGS: dict[str, tuple[str, float | bool]] = {
-    "variance": (
-        "Prior variance of the logit, over all features. Higher values give larger steps.",
-        1.0,
-    ),
-    "interaction": ("Prior variance of the logit's pairwise interaction terms.", 1.0),
-    "forgetting": ("Variance added at each occurrence, so that linear weights keep adapting.", 0.1),
-    "variance_floor": (
-        (
-            "Fraction of its initial variance that an embedding keeps. Near this floor, evidence of a change "
-            "raises the variance again. 0: the variance only shrinks."
-        ),
-        0.03,
-    ),
-    "decay": (
-        (
-            "Fraction of the accumulated squared gradients that each update forgets. For dense weights, 64 "
-            "per-example updates count as one."
-        ),
-        1e-4,
-    ),
-    "redundancy": ("How much faster variances shrink with each additional feature.", 0.0),
-    "gain_rate": ("How fast the step size of each feature adapts (per-example updates).", 1e-3),
-    "learning_rate": ("Step size of the optimizer.", 0.1),
-    "initial_accumulator": (
-        "Initial sum of squared gradients. Higher values give smaller first steps.",
-        1.0,
-    ),
-    "epsilon": ("Small constant added to the denominator for numerical stability.", 1e-6),
-    "beta1": ("Decay rate of the running mean of gradients.", 0.8),
-    "beta2": ("Decay rate of the running mean of squared gradients.", 0.99),
-    "momentum": ("Fraction of the previous step that is added to the next one.", 0.5),
-    "nesterov": ("Whether to use Nesterov momentum.", True),
-    "alpha": ("Learning rate of FTRL.", 0.1),
-    "beta": ("FTRL smoothing. Higher values give smaller first steps.", 0.5),
-    "l1": ("L1 penalty, which drives unimportant weights to 0.", 0.5),
-    "l2": ("L2 penalty, which keeps weights small.", 0.1),
-    "group_l21": ("Group lasso penalty, which drives entire unimportant embeddings to 0.", 0.01),
-}
 
-
-def _setting_schema(name: str, default: object) -> dict[str, Any]:
-    description, example = _OPTIMIZER_SETTINGS[name]
+def _setting_schema(setting: Field[Any]) -> dict[str, Any]:
     return {
-        "type": "boolean" if isinstance(default, bool) else "number",
-        "default": default,
-        "description": description,
-        "examples": [example],
+        "type": "boolean" if isinstance(setting.default, bool) else "number",
+        "default": setting.default,
+        "description": setting.metadata["description"],
+        "examples": setting.metadata["examples"],
     }
 
 
@@ -88,10 +43,7 @@ def _optimizer_schema() -> dict[str, Any]:
                 "description": inspect.getdoc(optimizer),
                 "properties": {
                     "kind": {"const": optimizer.name},
-                    **{
-                        name: _setting_schema(name, default)
-                        for name, default in settings_of(optimizer).items()
-                    },
+                    **{name: _setting_schema(key) for name, key in settings_of(optimizer).items()},
                 },
                 "required": ["kind"],
                 "additionalProperties": False,
