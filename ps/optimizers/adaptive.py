@@ -67,9 +67,6 @@ class _AdaGradBase(Optimizer):
         # Pickles of earlier releases have no decay.
         _AdaGradBase.__init__(self, *values)
 
-    def hyper(self) -> F32:
-        return packed(self.learning_rate, self.initial_accumulator, self.epsilon, self.decay)
-
     def per_example(self) -> Optimizer:
         return replace(self, decay=self.decay / _EXAMPLES_PER_UPDATE)
 
@@ -84,10 +81,8 @@ class AdaGrad(_AdaGradBase):
 
     kind: ClassVar[int] = optimize.ADAGRAD
     name: ClassVar[str] = "adagrad"
+    state_per_weight: ClassVar[int] = 1
     is_elementwise: ClassVar[bool] = True
-
-    def state_width(self, width: int) -> int:
-        return width
 
     def evidence(self, state: F32) -> F32:
         evidence: F32 = np.maximum(state[:, 0] - np.float32(self.initial_accumulator), 0)
@@ -105,9 +100,7 @@ class RowwiseAdaGrad(_AdaGradBase):
 
     kind: ClassVar[int] = optimize.ROWWISE_ADAGRAD
     name: ClassVar[str] = "rowwise_adagrad"
-
-    def state_width(self, width: int) -> int:  # noqa: ARG002
-        return 1
+    state_per_row: ClassVar[int] = 1
 
 
 @section
@@ -129,10 +122,9 @@ class Adam(Optimizer):
 
     kind: ClassVar[int] = optimize.ADAM
     name: ClassVar[str] = "adam"
+    state_per_weight: ClassVar[int] = 2
+    state_per_row: ClassVar[int] = 1
     is_elementwise: ClassVar[bool] = True
-
-    def state_width(self, width: int) -> int:
-        return 2 * width + 1
 
     def hyper(self) -> F32:
         return packed(

@@ -2,14 +2,11 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, ClassVar
+from typing import ClassVar
 
 from trilith.base.section import key, section
 from trilith.ps.kernels import optimize
-from trilith.ps.optimizers.spec import DECAY, Optimizer, learning_rate_key, packed
-
-if TYPE_CHECKING:
-    from trilith.base.arrays import F32
+from trilith.ps.optimizers.spec import DECAY, Optimizer, learning_rate_key
 
 
 @section
@@ -21,12 +18,6 @@ class Sgd(Optimizer):
     kind: ClassVar[int] = optimize.SGD
     name: ClassVar[str] = "sgd"
     is_elementwise: ClassVar[bool] = True
-
-    def state_width(self, width: int) -> int:  # noqa: ARG002
-        return 0
-
-    def hyper(self) -> F32:
-        return packed(self.learning_rate)
 
 
 @section
@@ -48,10 +39,5 @@ class Momentum(Optimizer):
 
     kind: ClassVar[int] = optimize.MOMENTUM
     name: ClassVar[str] = "momentum"
+    state_per_weight: ClassVar[int] = 1
     is_elementwise: ClassVar[bool] = True
-
-    def state_width(self, width: int) -> int:
-        return width
-
-    def hyper(self) -> F32:
-        return packed(self.learning_rate, self.momentum, float(self.nesterov))

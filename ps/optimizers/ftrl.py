@@ -13,7 +13,6 @@ from trilith.ps.optimizers.spec import (
     SMALLEST_DENOMINATOR,
     Optimizer,
     Range,
-    packed,
 )
 
 if TYPE_CHECKING:
@@ -46,13 +45,8 @@ class FtrlProximal(Optimizer):
 
     kind: ClassVar[int] = optimize.FTRL_PROXIMAL
     name: ClassVar[str] = "ftrl"
+    state_per_weight: ClassVar[int] = 2
     is_elementwise: ClassVar[bool] = True
-
-    def state_width(self, width: int) -> int:
-        return 2 * width
-
-    def hyper(self) -> F32:
-        return packed(self.alpha, self.beta, self.l1, self.l2)
 
     def evidence(self, state: F32) -> F32:
         """Return each row's sum of squared gradients, n, for its first weight."""
@@ -86,6 +80,3 @@ class GroupLassoFtrl(FtrlProximal):
     kind: ClassVar[int] = optimize.GROUP_LASSO_FTRL
     name: ClassVar[str] = "group_lasso_ftrl"
     is_elementwise: ClassVar[bool] = False
-
-    def hyper(self) -> F32:
-        return packed(self.alpha, self.beta, self.l1, self.l2, self.group_l21)

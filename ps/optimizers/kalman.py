@@ -151,12 +151,6 @@ class RunningMean(Optimizer):
                 f"{self.name}: group must be at least 2 and horizon between 1 and 1e6, but got {self!r}"
             )
 
-    def state_width(self, width: int) -> int:  # noqa: ARG002
-        return 0
-
-    def hyper(self) -> F32:
-        return packed(self.group, self.horizon, self.prior, self.start)
-
     def with_learning_rate(self, learning_rate: float) -> RunningMean:
         del learning_rate
         return self

@@ -43,7 +43,7 @@ def learning_rate_key(default: float) -> Any:
     return key("Step size of the optimizer.", 0.1, default=default, within=RATE)
 
 
-class Optimizer(ABC):
+class Optimizer:
     """An immutable, hashable description of an optimizer's hyperparameters and per-row state.
 
     `kind` selects the update rule in ps.kernels.optimize. hyper()[0] is the learning rate (FTRL's alpha).
@@ -54,6 +54,9 @@ class Optimizer(ABC):
 
     kind: ClassVar[int]
     name: ClassVar[str]
+    # The number of float32 state values for each weight, and for the row as a whole.
+    state_per_weight: ClassVar[int] = 0
+    state_per_row: ClassVar[int] = 0
     # Whether each weight is updated by its own gradient and state alone, so that a variable can be sliced.
     is_elementwise: ClassVar[bool] = False
 
@@ -62,13 +65,13 @@ class Optimizer(ABC):
             if not least <= (value := getattr(self, name)) <= most:
                 raise SpecError(f"{self.name}: {name} is {value!r}; set it {advice}")
 
-    @abstractmethod
     def state_width(self, width: int) -> int:
         """Return the number of float32 state values for a row of `width` weights."""
+        return self.state_per_weight * width + self.state_per_row
 
-    @abstractmethod
     def hyper(self) -> F32:
-        """Return the hyperparameters for the kernel, as a new float32[HYPER_WIDTH] array."""
+        """Return the kernel's hyperparameters as a new float32[HYPER_WIDTH]: by default, the fields in order."""
+        return packed(*(getattr(self, field.name) for field in fields(self)))  # type: ignore[arg-type]
 
     def evidence(self, state: F32) -> F32 | None:
         """Estimate the Fisher information of each row's first weight, or return None if that is unsupported.
@@ -100,16 +103,13 @@ class Optimizer(ABC):
         return made
 
 
-class SampleMerger(Optimizer):
+class SampleMerger(Optimizer, ABC):
     """A pseudo-optimizer for a dense variable. Pushes carry samples, which the shard merges into its state."""
 
     __slots__ = ()
 
     # The kernels of ps.kernels.optimize only initialize the variable.
     kind: ClassVar[int] = RUNNING_MEAN
-
-    def state_width(self, width: int) -> int:  # noqa: ARG002
-        return 0
 
     def hyper(self) -> F32:
         return packed()

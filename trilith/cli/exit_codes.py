@@ -6,7 +6,7 @@ import json
 import logging
 from contextlib import contextmanager
 from enum import IntEnum
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NoReturn
 
 import typer
 
@@ -70,16 +70,17 @@ def exit_codes(subject: str, *, as_json: bool = False) -> Iterator[None]:
         message = str(error) if isinstance(error, JobFileError) else f"{subject}: {error}"
         if code is Exit.UNUSABLE:
             message += "\n--keep-going ignores that limit for one run of train or serve"
-        _fail(message, code, error, as_json=as_json)
+        fail(message, code, error, as_json=as_json)
     except OSError as error:
         if error.filename is None:
             raise
         reported = f"{str(error.filename)[:_SHOWN]} cannot be used: {error.strerror}"
-        _fail(f"{subject}: {reported}", Exit.FAILED, error, as_json=as_json)
+        fail(f"{subject}: {reported}", Exit.FAILED, error, as_json=as_json)
 
 
-def _fail(message: str, code: Exit, error: Exception, *, as_json: bool) -> None:
-    typer.echo(message, err=True)
+def fail(message: str, code: int, error: Exception, *, as_json: bool, prefix: str = "") -> NoReturn:
+    """Print the message to standard error, and with `as_json` also as JSON. Then exit with `code`."""
+    typer.echo(prefix + message, err=True)
     if as_json:
         kind = type(error).__name__
         typer.echo(json.dumps({"error": kind, "message": message, "exit_code": int(code)}))

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 from contextlib import contextmanager
 from enum import IntEnum
 from typing import TYPE_CHECKING
@@ -11,6 +10,7 @@ import typer
 
 from trilith.base import errors
 from trilith.base.errors import ArgumentError, OperationalError, PsError
+from trilith.cli.exit_codes import fail
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -58,12 +58,7 @@ def exit_codes(*, as_json: bool) -> Iterator[None]:
     except DamageFoundError as error:
         raise typer.Exit(AdminExit.DAMAGED) from error
     except PsError as error:
-        code = code_of(error)
-        typer.echo(f"ps-admin: {error}", err=True)
-        if as_json:
-            kind = type(error).__name__
-            typer.echo(json.dumps({"error": kind, "message": str(error), "exit_code": int(code)}))
-        raise typer.Exit(code) from error
+        fail(str(error), code_of(error), error, as_json=as_json, prefix="ps-admin: ")
     except KeyboardInterrupt:
         typer.echo(
             "interrupted; if the operation has started, it continues in the job: see ps-admin status",
