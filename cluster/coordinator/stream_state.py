@@ -83,7 +83,7 @@ def _of_retrieval(metrics: ProgressiveMetrics) -> dict[str, float | None]:
 
 
 def _of_labels(metrics: ProgressiveMetrics) -> dict[str, float | None]:
-    total, ranking = metrics.totals(), ranking_of(metrics)
+    total, ranking = metrics.totals(), metrics.ranking()
     latest, plain = metrics.latest_window(), metrics.plain_order()
     window = None if latest is None else latest.metrics
     if total.errors is not None:
@@ -94,6 +94,8 @@ def _of_labels(metrics: ProgressiveMetrics) -> dict[str, float | None]:
             "mean_label": total.click_rate,
             "window_rmse": None if errors is None else errors.rmse,
         }
+    ranks = {} if ranking is None else ranking.metrics()
+    window_ranks = {} if latest is None or latest.ranking is None else latest.ranking.metrics()
     return {
         "auc": total.auc,
         "log_loss": total.log_loss,
@@ -102,19 +104,7 @@ def _of_labels(metrics: ProgressiveMetrics) -> dict[str, float | None]:
         "window_auc": window.auc if window else None,
         "window_log_loss": window.log_loss if window else None,
         "window_calibration": window.calibration if window else None,
-        **ranking,
+        **ranks,
+        **{f"window_{name}": window_ranks.get(name) for name in ranks},
         **({} if plain is None else plain.metrics()),
-    }
-
-
-def ranking_of(metrics: ProgressiveMetrics) -> dict[str, float | None]:
-    """Return GAUC, NDCG@k and MRR in total and for the last closed window, if they are measured."""
-    total = metrics.ranking()
-    if total is None:
-        return {}
-    window = metrics.latest_window()
-    latest = {} if window is None or window.ranking is None else window.ranking.metrics()
-    return {
-        **total.metrics(),
-        **{f"window_{name}": latest.get(name) for name in total.metrics()},
     }

@@ -23,6 +23,8 @@ if TYPE_CHECKING:
     from trilith.cluster.coordinator.reports import Kind
     from trilith.cluster.status_page.snapshot import JobSnapshot
     from trilith.serving.server.request_counts import RequestCounts
+    from trilith.worker.metrics.diagnosis import Underperformance
+    from trilith.worker.metrics.loop_diagnosis import LoopProblem
 
 # The tolerated fraction of failed requests in the last half minute.
 _FAILED_SHARE = 0.01
@@ -46,22 +48,16 @@ def problems_of(job: JobSnapshot) -> list[Problem]:
             *(problem for rule in _RULES for problem in rule(job)),
             *_of_requests(job.lately),
             *(() if job.evicts else filter(None, map(memory_problem, job.status.shards))),
-            *_of_loop(job),
+            *_diagnosed(job.loop_problem, "loop"),
             *_of_predictions(job),
-            *_of_quality(job),
+            *_diagnosed(job.underperformance, "quality"),
         ]
     )
 
 
-def _of_loop(job: JobSnapshot) -> Iterator[Problem]:
-    if (found := job.loop_problem) is not None:
-        yield Problem("warning", found.text, f"likely cause: {found.cause}", "loop")
-
-
-def _of_quality(job: JobSnapshot) -> Iterator[Problem]:
-    found = job.underperformance
+def _diagnosed(found: LoopProblem | Underperformance | None, kind: Kind) -> Iterator[Problem]:
     if found is not None:
-        yield Problem("warning", found.text, f"likely cause: {found.cause}", "quality")
+        yield Problem("warning", found.text, f"likely cause: {found.cause}", kind)
 
 
 def _of_state(job: JobSnapshot) -> Iterator[Problem]:

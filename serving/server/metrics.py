@@ -51,67 +51,53 @@ class ServingMetrics:
         self._calls: deque[tuple[str, str, float]] = deque()
         self._predictions: deque[tuple[int, Mapping[str, int]]] = deque()
         self.registry.register(self)  # first, so that it is collected before the others
-        self._requests = Counter(
-            REQUESTS,
-            "Requests handled, by method and gRPC status code.",
-            ("method", "code"),
-            registry=self.registry,
+        counter = partial(Counter, registry=self.registry)
+        histogram = partial(Histogram, registry=self.registry)
+        self._requests = counter(
+            REQUESTS, "Requests handled, by method and gRPC status code.", ("method", "code")
         )
-        self._latency = Histogram(
+        self._latency = histogram(
             LATENCY,
             "Time from the start of a request in a server thread to its response.",
             ("method",),
             buckets=LATENCY_BUCKETS_S,
-            registry=self.registry,
         )
         # Cache these, because labels() costs as much as recording a value.
         self._by_outcome: dict[tuple[str, str], tuple[Counter, Histogram]] = {}
         self._rejections: dict[tuple[str, StatusCode], Counter] = {}
         # The request counts at which the latency histogram was last read, and its samples.
         self._timed: tuple[list[Sample], list[Sample]] = [], []
-        self._candidates = Histogram(
+        self._candidates = histogram(
             "trilith_serving_candidates",
             "Number of candidates per successful request.",
             buckets=_CANDIDATE_BUCKETS,
-            registry=self.registry,
         )
-        self._unknown = Counter(
+        self._unknown = counter(
             "trilith_serving_unknown_fids",
             "Distinct feature IDs in requests that have no embedding, by table.",
             ("table",),
-            registry=self.registry,
         )
-        self.answers = Counter(
+        self.answers = counter(
             "trilith_serving_answers",
             "Predictions served, by model. Counted only while the server has several models.",
             ("model",),
-            registry=self.registry,
         )
-        self.impressions = Counter(
-            WRITTEN,
-            "Impressions that were written to the impression stream.",
-            registry=self.registry,
+        self.impressions = counter(
+            WRITTEN, "Impressions that were written to the impression stream."
         )
-        self._dropped = Counter(
+        self._dropped = counter(
             "trilith_serving_impressions_dropped",
             "Impressions that were dropped because the queue was full or the stream could not be written.",
-            registry=self.registry,
         )
-        self._dropped_by_reason = Counter(
-            DROPPED,
-            "Impressions that were dropped, by reason.",
-            ("reason",),
-            registry=self.registry,
+        self._dropped_by_reason = counter(
+            DROPPED, "Impressions that were dropped, by reason.", ("reason",)
         )
-        self.impressions_unused = Counter(
-            UNUSED,
-            "Impressions that were discarded because the client did not use the response.",
-            registry=self.registry,
+        self.impressions_unused = counter(
+            UNUSED, "Impressions that were discarded because the client did not use the response."
         )
-        self.impressions_unconfirmed = Counter(
+        self.impressions_unconfirmed = counter(
             "trilith_serving_impressions_unconfirmed",
             "Impressions that were logged although the client never confirmed that it used the response.",
-            registry=self.registry,
         )
         self._gauge(
             "staleness_seconds", "Age of the weights of the live model; NaN until ready."

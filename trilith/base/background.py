@@ -8,9 +8,11 @@ from typing import TypeVar
 T = TypeVar("T")
 
 
-def in_background(function: Callable[[], T], name: str) -> Future[T]:
-    """Start `function` in a new thread with the given name, and return its future result."""
-    outcome: Future[T] = Future()
+def in_background(
+    function: Callable[[], T], name: str, future: Future[T] | None = None
+) -> Future[T]:
+    """Start `function` in a new thread with the given name, and return its result in `future` or a new one."""
+    outcome = future or Future[T]()
 
     def run() -> None:
         try:

@@ -163,7 +163,7 @@ def _show_prediction(
     as_json: bool,
     access: Access,
 ) -> None:
-    from trilith.cli.predict import freshness
+    from trilith.cli.predict import version_text
     from trilith.cli.terminal.console import console
 
     example = {**slate.context, **slate.candidate}
@@ -177,13 +177,7 @@ def _show_prediction(
         return
     screen = console()
     screen.print(_table(plan, example, found, label))
-    epochs = ", ".join(str(shard.epoch) for shard in found.version.shards)
-    screen.print(
-        f"{found.version.model}, epoch {epochs}, {freshness(found.version, found.staleness_s)}",
-        highlight=False,
-        style="dim",
-        soft_wrap=True,
-    )
+    screen.print(version_text(found), style="dim", soft_wrap=True)
 
 
 def _from_server(
@@ -279,6 +273,8 @@ def _grouped(plan: Plan, contributions: Sequence[Contribution]) -> list[tuple[Co
 def _as_object(
     plan: Plan, example: Mapping[str, FeatureValue], found: ExplainedPrediction
 ) -> dict[str, Any]:
+    from trilith.cli.predict import version_json
+
     explanation, values = found.explanation, _values(plan, example)
     return {
         "probability": found.probability,
@@ -295,10 +291,7 @@ def _as_object(
             }
             for one, _ in _grouped(plan, explanation.contributions)
         ],
-        "model": found.version.model,
-        "epochs": [shard.epoch for shard in found.version.shards],
-        "staleness_s": found.staleness_s,
-        "newest_event_ts_us": found.version.newest_event_ts_us,
+        **version_json(found),
     }
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import partial
 from pathlib import Path  # noqa: TC003  typer reads annotations when it runs
 from typing import TYPE_CHECKING, Annotated
 
@@ -115,13 +116,10 @@ def add(
         store=store,
     )
     running, wanted = session.job(), _share_of(share)
-    found = operate(
-        running,
-        operation_names.add_model(source.file, wanted),
-        f"adding {job.name}",
-        lambda: running.add_model(source, wanted, new_columns=new_columns),
+    change = partial(running.add_model, source, wanted, new_columns=new_columns)
+    _change_models(
+        session, operation_names.add_model(source.file, wanted), f"adding {job.name}", change
     )
-    session.show(found, lambda: _table(found))
 
 
 @models_app.command("share")
@@ -139,13 +137,10 @@ def share_(
       trilith models share candidate 0%
     """
     job, wanted = session.job(), _share_of(share)
-    found = operate(
-        job,
-        operation_names.share_model(name, wanted),
-        f"changing the share of {name}",
-        lambda: job.share_model(name, wanted),
+    change = partial(job.share_model, name, wanted)
+    _change_models(
+        session, operation_names.share_model(name, wanted), f"changing the share of {name}", change
     )
-    session.show(found, lambda: _table(found))
 
 
 @models_app.command()
@@ -158,14 +153,8 @@ def remove(session: Session, name: Name) -> None:
       trilith models remove candidate
       trilith models remove candidate -t 127.0.0.1:8600
     """
-    job = session.job()
-    found = operate(
-        job,
-        operation_names.remove_model(name),
-        f"removing {name}",
-        lambda: job.remove_model(name),
-    )
-    session.show(found, lambda: _table(found))
+    change = partial(session.job().remove_model, name)
+    _change_models(session, operation_names.remove_model(name), f"removing {name}", change)
 
 
 @_on_job
@@ -194,12 +183,15 @@ def promote(
       trilith promote clicks          go back
     """
     job, max_behind_s = session.job(), seconds_of(max_behind)
-    found = operate(
-        job,
-        operation_names.promote(name),
-        f"switching to {name}",
-        lambda: job.promote(name, max_behind_s=max_behind_s),
-    )
+    change = partial(job.promote, name, max_behind_s=max_behind_s)
+    _change_models(session, operation_names.promote(name), f"switching to {name}", change)
+
+
+def _change_models(
+    session: Session, name: str, what: str, change: Callable[[], list[ServedModel]]
+) -> None:
+    """Run an operation as operate() does, and show the models that are served afterward."""
+    found = operate(session.job(), name, what, change)
     session.show(found, lambda: _table(found))
 
 

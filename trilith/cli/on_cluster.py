@@ -4,14 +4,14 @@ from __future__ import annotations
 
 import signal
 from contextlib import contextmanager
-from typing import TYPE_CHECKING, Annotated
+from typing import TYPE_CHECKING, Annotated, NamedTuple
 
 import typer
 
 from trilith.base.units import Routine
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Mapping
+    from collections.abc import Iterator
     from pathlib import Path
 
     from trilith.cli.report_file import ReportFile
@@ -21,7 +21,6 @@ if TYPE_CHECKING:
     from trilith.cluster.fleet.ray.report import JobResult
     from trilith.cluster.fleet.ray.shipping import JobText
     from trilith.job.plan import Plan
-    from trilith.ps.store.resume import ResumeSpec
     from trilith.worker.metrics.progress import RunProgress
 
 _PANEL = "On a Ray cluster"
@@ -84,32 +83,15 @@ Replace = Annotated[
 ]
 
 
-def shipped(
-    job_file: Path,
-    numbers: Mapping[str, int | None],
-    *,
-    store: str | None,
-    init_from: str | None = None,
-    max_examples: int | None = None,
-    serve: bool = False,
-    keep_going: bool = False,
-) -> JobText:
-    """Package a job file for a cluster. Raises JobFileError if the job cannot run on one.
+class ClusterOptions(NamedTuple):
+    """The options of `train` and `serve` that say where to run a job, how to resume it, and what to print."""
 
-    numbers: Process counts, keyed by option name.
-    """
-    from trilith.cluster.fleet.ray.shipping import JobText
-    from trilith.job.opening.runtime import ProcessCounts
-
-    return JobText.read(
-        job_file,
-        spread=ProcessCounts(**numbers),
-        store=store,
-        init_from=init_from,
-        max_examples=max_examples,
-        serve=serve,
-        keep_going=keep_going,
-    )
+    address: str
+    from_epoch: int | None = None
+    reset: list[str] | None = None
+    plain: bool = False
+    quiet: bool = False
+    show_logs: bool = False
 
 
 def reject_numbers(**numbers: object) -> None:
@@ -123,15 +105,11 @@ def reject_numbers(**numbers: object) -> None:
 
 def train_on_cluster(
     job: JobText,
-    address: str,
-    wanted: ResumeSpec,
+    options: ClusterOptions,
     *,
     json_file: Path | None,
     report: ReportFile,
     digest: bool,
-    plain: bool,
-    quiet: bool,
-    show_logs: bool,
 ) -> int:
     """Train on a cluster until the stream ends or a signal arrives, and return the exit code."""
     from trilith.cli.outcome import show_outcome
@@ -139,11 +117,7 @@ def train_on_cluster(
     from trilith.worker.metrics.heads import new_metrics
 
     plan = job.plan(source=False)
-    with _running(job, address, wanted, plain=plain, quiet=quiet, show_logs=show_logs) as (
-        run,
-        reporter,
-        signals,
-    ):
+    with _running(job, options) as (run, reporter, signals):
 
         def tell(progress: RunProgress) -> None:
             reporter.progress(progress)
@@ -170,27 +144,14 @@ def train_on_cluster(
     return signals.exit_code
 
 
-def serve_on_cluster(
-    job: JobText,
-    address: str,
-    wanted: ResumeSpec,
-    *,
-    replace: bool,
-    plain: bool,
-    quiet: bool,
-    show_logs: bool,
-) -> None:
+def serve_on_cluster(job: JobText, options: ClusterOptions, *, replace: bool) -> None:
     """Train and serve on a cluster until a signal arrives or another command replaces the job."""
     from trilith.cluster.errors import ReplacedError
 
-    plan, shown = job.plan(source=False), {"plain": plain, "quiet": quiet, "show_logs": show_logs}
+    plan = job.plan(source=False)
     with (
         _ignoring_sighup(),
-        _running(job, address, wanted, serves=True, replace=replace, **shown) as (
-            run,
-            reporter,
-            signals,
-        ),
+        _running(job, options, serves=True, replace=replace) as (run, reporter, signals),
     ):
         _warn_if_loopback(plan, reporter)
         try:
@@ -234,30 +195,23 @@ def _ignoring_sighup() -> Iterator[None]:
 
 @contextmanager
 def _running(
-    job: JobText,
-    address: str,
-    wanted: ResumeSpec,
-    *,
-    plain: bool,
-    quiet: bool,
-    show_logs: bool,
-    serves: bool = False,
-    replace: bool = False,
+    job: JobText, options: ClusterOptions, *, serves: bool = False, replace: bool = False
 ) -> Iterator[tuple[ClusterRun, Reporter, StopOnSignal]]:
     """Run the job on its cluster, and yield the run, its reporter and the signal handler."""
     from trilith.cli.reporter import reporting
     from trilith.cli.signals import StopOnSignal
     from trilith.cluster.fleet.ray.launch import running
+    from trilith.ps.store.resume import ResumeSpec
 
     with (
-        reporting(job.name, plain=plain, quiet=quiet) as reporter,
+        reporting(job.name, plain=options.plain, quiet=options.quiet) as reporter,
         running(
             job,
-            address,
-            wanted=wanted,
+            options.address,
+            wanted=ResumeSpec(options.from_epoch, tuple(options.reset or ())),
             notify=reporter.notify,
             step=reporter.step,
-            show_logs=show_logs,
+            show_logs=options.show_logs,
             replace=replace,
         ) as run,
         # Entered last because Ray installs its own signal handler when it connects.

@@ -15,7 +15,7 @@ from trilith.cli.terminal.access_options import Access, with_access  # typer rea
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
-    from trilith.serving.prediction import Prediction
+    from trilith.serving.prediction import ExplainedPrediction, Prediction
     from trilith.serving.replica.freshness import ModelVersion
     from trilith.serving.requests import FeatureValue
 
@@ -72,32 +72,21 @@ def predict(
       trilith predict -t a:8500 -t b:8500 -x user_id=42 -c candidates.jsonl --places 3 --json
     """
     with exit_codes("predict"):
-        _predict(target, candidates, context or [], places, timeout, as_json, access)
+        from trilith.cli.terminal.console import console
+        from trilith.serving.client import PredictClient
 
-
-def _predict(
-    target: list[str],
-    candidates: list[str],
-    context: list[str],
-    places: int | None,
-    timeout: float,
-    as_json: bool,
-    access: Access,
-) -> None:
-    from trilith.cli.terminal.console import console
-    from trilith.serving.client import PredictClient
-
-    with PredictClient(target, timeout_s=timeout, token=access.token, tls=access.tls) as client:
-        columns = {column.name: column for column in client.get_model().features}
-        shared = merged(context, columns)
-        requested = [each for given in candidates for each in candidates_in(given, columns)]
-        response = client.predict(shared, requested, places=places)
+        with PredictClient(target, timeout_s=timeout, token=access.token, tls=access.tls) as client:
+            columns = {column.name: column for column in client.get_model().features}
+            shared = merged(context or [], columns)
+            requested = [each for given in candidates for each in candidates_in(given, columns)]
+            response = client.predict(shared, requested, places=places)
     if as_json:
         typer.echo(json.dumps({"context": shared, **respond_json(requested, response)}, indent=2))
         return
     screen = console()
     screen.print(respond_table(requested, response))
-    screen.print(_footnote(response), style="dim")
+    unknown = sum(response.unknown_fids.values())
+    screen.print(f"{version_text(response)}, {unknown} unknown ID(s)", style="dim")
 
 
 def candidates_in(given: str, columns: Mapping[str, Any]) -> list[dict[str, FeatureValue]]:
@@ -157,10 +146,7 @@ def respond_json(
             {"labels": {n: s.tolist() for n, s in response.heads.items()}} if response.heads else {}
         ),
         "candidates": [dict(candidate) for candidate in requested],
-        "model": response.version.model,
-        "epochs": [shard.epoch for shard in response.version.shards],
-        "staleness_s": response.staleness_s,
-        "newest_event_ts_us": response.version.newest_event_ts_us,
+        **version_json(response),
         "unknown_fids": dict(response.unknown_fids),
     }
     if (slate := response.slate) is not None:
@@ -204,13 +190,20 @@ def shown(value: FeatureValue) -> str:
     return "|".join(map(str, value)) if isinstance(value, list) else str(value)
 
 
-def _footnote(response: Prediction) -> str:
-    epochs = ", ".join(str(shard.epoch) for shard in response.version.shards)
-    unknown = sum(response.unknown_fids.values())
-    return (
-        f"{response.version.model}, epoch {epochs}, {freshness(response.version, response.staleness_s)}, "
-        f"{unknown} unknown ID(s)"
-    )
+def version_json(response: Prediction | ExplainedPrediction) -> dict[str, Any]:
+    """Return the JSON members that identify the model version of a response."""
+    return {
+        "model": response.version.model,
+        "epochs": [shard.epoch for shard in response.version.shards],
+        "staleness_s": response.staleness_s,
+        "newest_event_ts_us": response.version.newest_event_ts_us,
+    }
+
+
+def version_text(response: Prediction | ExplainedPrediction) -> str:
+    version = response.version
+    epochs = ", ".join(str(shard.epoch) for shard in version.shards)
+    return f"{version.model}, epoch {epochs}, {freshness(version, response.staleness_s)}"
 
 
 def freshness(version: ModelVersion, staleness_s: float) -> str:

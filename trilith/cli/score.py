@@ -30,6 +30,7 @@ if TYPE_CHECKING:
     from trilith.tools.scoring.scorers import Scorer
 
 _REASONS_SHOWN = 3
+_NO_VERSION = {"model": None, "epochs": (), "staleness_s": None, "newest_event_ts_us": None}
 
 
 @with_access("predict")
@@ -227,25 +228,18 @@ def _print_summary(
     out: str, counts: ScoreCounts, last: Prediction | None, *, as_json: bool
 ) -> None:
     from trilith.base import formatting
-    from trilith.cli.predict import freshness
+    from trilith.cli.predict import version_json, version_text
 
     if as_json:
         found = {
             "records": counts.records,
             "predictions": counts.predictions,
             "rejected": dict(counts.rejected.most_common()),
-            "model": None if last is None else last.version.model,
-            "epochs": [] if last is None else [one.epoch for one in last.version.shards],
-            "staleness_s": None if last is None else last.staleness_s,
-            "newest_event_ts_us": None if last is None else last.version.newest_event_ts_us,
+            **(_NO_VERSION if last is None else version_json(last)),
         }
         typer.echo(json.dumps(found, indent=2))
         return
-    of_model = ""
-    if last is not None:
-        epochs = ", ".join(str(shard.epoch) for shard in last.version.shards)
-        fresh = freshness(last.version, last.staleness_s)
-        of_model = f"; {last.version.model}, epoch {epochs}, {fresh}"
+    of_model = "" if last is None else f"; {version_text(last)}"
     typer.echo(
         f"{out}: {formatting.count(counts.predictions, 'prediction')} of "
         f"{formatting.count(counts.records, 'record')}{of_model}",

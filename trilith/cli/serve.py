@@ -11,6 +11,7 @@ from trilith.cli.exit_codes import exit_codes
 from trilith.cli.frozen import FrozenOptions, HeldPart, Listen, PartAddresses, serve_frozen
 from trilith.cli.on_cluster import (
     Address,
+    ClusterOptions,
     Replace,
     Replicas,
     Shards,
@@ -19,7 +20,6 @@ from trilith.cli.on_cluster import (
     Workers,
     reject_numbers,
     serve_on_cluster,
-    shipped,
 )
 from trilith.cli.options import (
     Checkpoint,
@@ -134,48 +134,41 @@ def serve(
             "--wait": wait,
         }
         _reject_with_frozen(**training, **{"--cluster": cluster})
-        with exit_codes(str(job_file)):
-            serve_frozen(
-                job_file, store, dataclasses.replace(options, http=http), plain=plain, quiet=quiet
-            )
-        if not quiet:
-            typer.echo(f"{job_file}: stopped", err=True)
-        return
-    with exit_codes(str(job_file)):
-        if cluster is not None:
-            from trilith.ps.store.resume import ResumeSpec
+    subject = str(job_file)
+    with exit_codes(subject):
+        if frozen:
+            options = dataclasses.replace(options, http=http)
+            serve_frozen(job_file, store, options, plain=plain, quiet=quiet)
+        elif cluster is not None:
+            from trilith.cluster.fleet.ray.shipping import JobText
+            from trilith.job.opening.runtime import ProcessCounts
 
-            serve_on_cluster(
-                shipped(
-                    job_file,
-                    numbers,
-                    store=store,
-                    init_from=init_from,
-                    serve=True,
-                    keep_going=keep_going,
-                ),
-                cluster,
-                ResumeSpec(from_epoch, tuple(reset or ())),
-                replace=replace,
-                plain=plain,
-                quiet=quiet,
-                show_logs=show_logs,
+            shipped = JobText.read(
+                job_file,
+                spread=ProcessCounts(**numbers),
+                store=store,
+                init_from=init_from,
+                serve=True,
+                keep_going=keep_going,
             )
-            if not quiet:
-                typer.echo(f"{job_file}: stopped", err=True)
-            return
-        with served_job(job_file, http=http, shares_ports=wait, trains=True) as job:
-            plan = planned(
-                job, store=store, init_from=init_from, keep_going=keep_going, follow=True
+            where = ClusterOptions(
+                cluster, from_epoch, reset, plain=plain, quiet=quiet, show_logs=show_logs
             )
-            from trilith.cli.serve_local import serve_locally
-            from trilith.job.opening.serving import with_serving_process
+            serve_on_cluster(shipped, where, replace=replace)
+        else:
+            with served_job(job_file, http=http, shares_ports=wait, trains=True) as job:
+                plan = planned(
+                    job, store=store, init_from=init_from, keep_going=keep_going, follow=True
+                )
+                from trilith.cli.serve_local import serve_locally
+                from trilith.job.opening.serving import with_serving_process
 
-            plan = with_serving_process(plan, job.settings)
-            wanted = resume_spec(plan, from_epoch, reset)
-            serve_locally(plan, wanted, wait=wait, plain=plain, quiet=quiet)
-        if not quiet:
-            typer.echo(f"{plan.name}: stopped", err=True)
+                plan = with_serving_process(plan, job.settings)
+                wanted = resume_spec(plan, from_epoch, reset)
+                serve_locally(plan, wanted, wait=wait, plain=plain, quiet=quiet)
+            subject = plan.name
+    if not quiet:
+        typer.echo(f"{subject}: stopped", err=True)
 
 
 def _reject_with_frozen(**given: object) -> None:

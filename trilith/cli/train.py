@@ -9,13 +9,13 @@ import typer
 from trilith.cli.exit_codes import exit_codes
 from trilith.cli.on_cluster import (
     Address,
+    ClusterOptions,
     Replicas,
     Shards,
     ShowLogs,
     Standbys,
     Workers,
     reject_numbers,
-    shipped,
     train_on_cluster,
 )
 from trilith.cli.options import (
@@ -103,25 +103,23 @@ def train(
     with exit_codes(str(job_file)):
         check_outputs(job_file, json_file, report, predictions)
         if cluster is not None:
-            from trilith.ps.store.resume import ResumeSpec
+            from trilith.cluster.fleet.ray.shipping import JobText
+            from trilith.job.opening.runtime import ProcessCounts
 
+            shipped = JobText.read(
+                job_file,
+                spread=ProcessCounts(**numbers),
+                store=store,
+                init_from=init_from,
+                max_examples=max_examples,
+                keep_going=keep_going,
+            )
+            where = ClusterOptions(
+                cluster, from_epoch, reset, plain=plain, quiet=quiet, show_logs=show_logs
+            )
+            written = ReportFile(job_file, report, none=no_report)
             code = train_on_cluster(
-                shipped(
-                    job_file,
-                    numbers,
-                    store=store,
-                    init_from=init_from,
-                    max_examples=max_examples,
-                    keep_going=keep_going,
-                ),
-                cluster,
-                ResumeSpec(from_epoch, tuple(reset or ())),
-                json_file=json_file,
-                report=ReportFile(job_file, report, none=no_report),
-                digest=digest,
-                plain=plain,
-                quiet=quiet,
-                show_logs=show_logs,
+                shipped, where, json_file=json_file, report=written, digest=digest
             )
             raise typer.Exit(code)
         plan = planned(

@@ -82,7 +82,7 @@ class LocalRun(Closing):
         self._on_progress = on_progress
         start_tracing(plan.tracing, plan.name)  # before servers and clients are created
         incidents = Incidents(clock)
-        self._notify = incidents.beside(notify or _nobody)
+        self._notify = incidents.beside(notify or (lambda _: None))
         self.fleet = LocalFleet(
             plan,
             clock,
@@ -294,7 +294,3 @@ class LocalRun(Closing):
             if self._on_progress is not None:
                 self._on_progress(progress)
         return progress
-
-
-def _nobody(message: str) -> None:
-    del message

@@ -66,11 +66,9 @@ class ClusterRun:
         self._clock = clock
         # The coordinator's process ID, and how many of its messages have been passed on.
         self._heard: tuple[str | None, int] = (None, 0)
-        self._reported_serving: set[str] = set()
-        self._reported_http: set[str] = set()
-        self._reported_admin: str | None = None
-        self._reported_page: str | None = None
-        self._reported_events = self._has_finished = self._has_reached_end = False
+        # The latest addresses of each service, by the start of the message that announces them.
+        self._announced: dict[str, set[str]] = {}
+        self._has_finished = self._has_reached_end = False
         self._reported_step: str | None = None
         self._name = secrets.token_hex(8)
         self._result: JobResult | None = None
@@ -244,22 +242,18 @@ class ClusterRun:
                 self._step(poll.step)
             return False
         self.has_begun = True
-        if poll.admin is not None and poll.admin != self._reported_admin:
-            self._reported_admin = poll.admin
-            self._notify(f"ps-admin reaches this job at {poll.admin}")
-        if poll.page is not None and poll.page != self._reported_page:
-            self._reported_page = poll.page
-            self._notify(f"status page: {poll.page}")
-        if poll.events is not None and not self._reported_events:
-            self._reported_events = True
-            self._notify(f"accepting events on {poll.events}")
-        # A new coordinator has no replica heartbeats yet.
-        if poll.http and set(poll.http) != self._reported_http:
-            self._reported_http = set(poll.http)
-            self._notify(f"serving HTTP at {', '.join(poll.http)}")
-        if poll.serving and set(poll.serving) != self._reported_serving:
-            self._reported_serving = set(poll.serving)
-            self._notify(f"serving {self.job.name} on {', '.join(poll.serving)}")
+        self._announce("ps-admin reaches this job at", poll.admin)
+        self._announce("status page:", poll.page)
+        self._announce("accepting events on", poll.events)
+        self._announce("serving HTTP at", *poll.http)
+        self._announce(f"serving {self.job.name} on", *poll.serving)
         if poll.progress is not None:
             on_progress(poll.progress)
         return poll.ended or poll.failure is not None
+
+    def _announce(self, text: str, *addresses: str | None) -> None:
+        """Report a service's addresses if they have changed. A new coordinator may not know them yet."""
+        known = [address for address in addresses if address]
+        if known and set(known) != self._announced.get(text):
+            self._announced[text] = set(known)
+            self._notify(f"{text} {', '.join(known)}")

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import shlex
-import threading
-from typing import TYPE_CHECKING, Generic, TypeVar
+from concurrent.futures import Future, wait
+from typing import TYPE_CHECKING, TypeVar
 
 import typer
 
+from trilith.base.background import in_background
 from trilith.base.errors import PsError
 from trilith.cli.admin.confirmation import is_interactive
 from trilith.cli.admin.exit_codes import AdminExit
@@ -27,51 +28,21 @@ _POLL_S = 0.5
 _CALL_TIMEOUT_S = 1.0
 
 
-class _Call(Generic[T]):
-    """A call that runs in a background thread, so that the main thread can receive Ctrl-C."""
-
-    def __init__(self, call: Callable[[], T]) -> None:
-        self._call = call
-        self._results: list[T] = []
-        self._error: BaseException | None = None
-        self._ended = threading.Event()
-        self._thread = threading.Thread(target=self._run, name="operation", daemon=True)
-        self._has_begun = False
-
-    def begin(self) -> None:
-        if not self._has_begun:
-            self._has_begun = True
-            self._thread.start()
-
-    def wait(self, timeout_s: float) -> bool:
-        return self._ended.wait(timeout_s)
-
-    def result(self) -> T:
-        if self._error is not None:
-            raise self._error
-        return self._results[0]
-
-    def _run(self) -> None:
-        try:
-            self._results.append(self._call())
-        except BaseException as error:  # noqa: BLE001  # raised by respond()
-            self._error = error
-        finally:
-            self._ended.set()
-
-
 def operate(job: AdminClient, name: str, what: str, do: Callable[[], T]) -> T:
     """Run an admin operation on a job, and show its progress until it finishes.
 
     Ctrl-C offers to cancel the operation. If the user leaves it running, the command exits with 130. `name`
     is the operation's name in the job's status, and `what` is the progress text.
     """
-    call = _Call(do)
+    # The call runs in a thread, so that this one can receive Ctrl-C, even while that thread starts.
+    call, has_begun = Future[T](), False
     while True:
         try:
-            call.begin()
+            if not has_begun:
+                has_begun = True
+                in_background(do, "operation", call)
             with progress(what) as step:
-                while not call.wait(_POLL_S):
+                while wait([call], _POLL_S).not_done:
                     _poll(job, name, what, step)
             return call.result()
         except KeyboardInterrupt:

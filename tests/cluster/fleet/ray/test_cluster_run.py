@@ -184,7 +184,6 @@ def test_a_lost_terminal_is_no_order_to_stop(
     job = JobText.read(
         write_job(tmp_path, store={"url": "kept"}), spread=ProcessCounts(), serve=True
     )
-    shown = dict.fromkeys(("replace", "plain", "quiet", "show_logs"), False)
     with suppress(UnsavedError):
-        on_cluster.serve_on_cluster(job, "head", ResumeSpec(), **shown)
+        on_cluster.serve_on_cluster(job, on_cluster.ClusterOptions("head"), replace=False)
     assert ray.is_ended == is_ended
