@@ -47,7 +47,7 @@ from trilith.ps.optimizers.initializers import Initializer
 from trilith.ps.shard.shard import Shard, ShardSpec
 from trilith.ps.table import TableSpec
 from trilith.worker.example_learners import ExampleLearner
-from trilith.worker.learners import BatchLearner, with_lookups, without_lookups
+from trilith.worker.learners import BatchLearner, ready_batches
 from trilith.worker.ledger import Ledger
 from trilith.worker.metrics.progressive import ProgressiveMetrics
 from trilith.worker.metrics.spec import MetricsSpec
@@ -231,7 +231,7 @@ def run_ours(
     prepared = prepare(stream, examples, SystemClock(), lambda _: batch_size)
     by_example = isinstance(learner, ExampleLearner)
     layout = examples.features.layout
-    for ready in without_lookups(prepared) if by_example else with_lookups(prepared, layout):
+    for ready in ready_batches(prepared, layout, lookups=not by_example):
         learner.offer(ready)
         learner.advance()
         for outcome in learner.collect():

@@ -6,7 +6,7 @@ import socket
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field, replace
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Concatenate, ParamSpec, TypeVar
 
 from trilith.base.clock import SystemClock
 from trilith.base.machine import memory_limit_bytes
@@ -20,16 +20,16 @@ from trilith.ps.store.opening import open_location
 from trilith.ps.table.memory import rows_budget
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping
+    from collections.abc import Callable
 
     from trilith.base.rpc.tracing import TracingSection
     from trilith.ps.block.block import Cursor
-    from trilith.ps.block.row_order import RowOrder
     from trilith.ps.net.access import DataAccess
-    from trilith.ps.server.port import RolledBack, SavedBlock, ShardServerStatus
-    from trilith.ps.shard.shard import ShardSpec
-    from trilith.ps.status import InspectedRow, InspectedSlot, TableStatus
-    from trilith.ps.store.manifest import Manifest
+    from trilith.ps.server.port import SavedBlock
+
+
+P = ParamSpec("P")
+R = TypeVar("R")
 
 
 @dataclass(frozen=True, slots=True)
@@ -52,6 +52,18 @@ class ShardActorSpec:
     memory_bytes: int | None = None
 
 
+def _forwarded(
+    method: Callable[Concatenate[ShardServer, P], R],
+) -> Callable[Concatenate[ShardActor, P], R]:
+    """Return an actor method that calls `method` of the actor's shard server."""
+
+    def forward(actor: ShardActor, /, *args: P.args, **named: P.kwargs) -> R:
+        return method(actor.shard_server, *args, **named)
+
+    forward.__name__ = method.__name__
+    return forward
+
+
 class ShardActor:
     """A Ray actor that hosts one parameter server shard.
 
@@ -64,7 +76,7 @@ class ShardActor:
         clock, access = SystemClock(), spec.access
         self._stopped = threading.Event()
         memory_bytes = min(filter(None, (spec.memory_bytes, memory_limit_bytes())))
-        self._host = ShardServer(
+        self.shard_server = ShardServer(
             spec.instance,
             open_store=lambda: open_location(spec.store),
             connect=lambda address, shard, shards: RemoteShard(
@@ -75,19 +87,35 @@ class ShardActor:
             limits=replace(spec.limits, rows_bytes=rows_budget(memory_bytes)),
         )
         self._server = ShardDataServer(
-            self._host, token=access.token, tls=access.tls, host=spec.listen or ip
+            self.shard_server, token=access.token, tls=access.tls, host=spec.listen or ip
         )
         self._server.start()
-        self._host.address = self._server.address
+        self.shard_server.address = self._server.address
         # Ray spreads calls over its threads, and glibc keeps freed memory per thread, so each would grow to
         # the size of the largest epoch or save. Two fixed threads avoid that, and epochs do not wait for
         # saves. stop() leaves them running, so that a later call still fails with the shard server's own
         # error.
         self._sealing = ThreadPoolExecutor(1, "sealing")
         self._unattended = (
-            None if spec.seal_every_s is None else UnattendedEpochs(self._host, spec.seal_every_s)
+            None
+            if spec.seal_every_s is None
+            else UnattendedEpochs(self.shard_server, spec.seal_every_s)
         )
         self._saving = ThreadPoolExecutor(1, "saving")
+
+    # Ray offers only the methods that the class itself has.
+    hello = _forwarded(ShardServer.hello)
+    restore = _forwarded(ShardServer.restore)
+    follow = _forwarded(ShardServer.follow)
+    lead = _forwarded(ShardServer.lead)
+    step_down = _forwarded(ShardServer.step_down)
+    compare = _forwarded(ShardServer.compare)
+    roll_back = _forwarded(ShardServer.roll_back)
+    tables = _forwarded(ShardServer.tables)
+    inspect_fid = _forwarded(ShardServer.inspect_fid)
+    inspect_slot = _forwarded(ShardServer.inspect_slot)
+    expire = _forwarded(ShardServer.expire)
+    digest = _forwarded(ShardServer.digest)
 
     def stay(self) -> None:
         """Block until stop() is called. A caller can wait on this call to detect that the actor has exited."""
@@ -97,78 +125,21 @@ class ShardActor:
         """Stop serving and replicating. Unsaved updates are lost."""
         if self._unattended is not None:
             self._unattended.stop()
-        self._host.close()
+        self.shard_server.close()
         self._server.stop()
         self._stopped.set()
 
-    def hello(self) -> ShardServerStatus:
-        return self._host.hello()
-
-    def restore(
-        self,
-        term: int,
-        spec: ShardSpec,
-        shards: int,
-        manifest: Manifest | None,
-        share_bytes: int | None = None,
-    ) -> ShardServerStatus:
-        return self._host.restore(term, spec, shards, manifest, share_bytes)
-
-    def follow(
-        self,
-        term: int,
-        spec: ShardSpec,
-        shards: int,
-        manifest: Manifest | None,
-        leader: str,
-        share_bytes: int | None = None,
-    ) -> ShardServerStatus:
-        return self._host.follow(term, spec, shards, manifest, leader, share_bytes)
-
-    def lead(
-        self, term: int, generation: int, *, epoch: int, follows: Cursor | None = None
-    ) -> ShardServerStatus:
-        return self._host.lead(term, generation, epoch=epoch, follows=follows)
-
-    def step_down(self, term: int) -> ShardServerStatus:
-        return self._host.step_down(term)
-
     def prepare_seal(self, term: int) -> None:
-        self._sealing.submit(self._host.prepare_seal, term).result()
+        self._sealing.submit(self.shard_server.prepare_seal, term).result()
 
     def cut(self, term: int, epoch: int, sealed_us: int) -> None:
-        self._sealing.submit(self._host.cut, term, epoch, sealed_us).result()
+        self._sealing.submit(self.shard_server.cut, term, epoch, sealed_us).result()
 
     def seal(self, term: int, epoch: int, sealed_us: int) -> Cursor:
-        return self._sealing.submit(self._host.seal, term, epoch, sealed_us).result()
+        return self._sealing.submit(self.shard_server.seal, term, epoch, sealed_us).result()
 
     def save(self, term: int, after: Cursor, upto: int | None = None) -> SavedBlock:
-        return self._saving.submit(self._host.save, term, after, upto).result()
-
-    def compare(self, manifest: Manifest) -> RolledBack:
-        return self._host.compare(manifest)
-
-    def roll_back(
-        self, term: int, manifest: Manifest, present: Manifest, generation: int, *, epoch: int
-    ) -> RolledBack:
-        return self._host.roll_back(term, manifest, present, generation, epoch=epoch)
-
-    def tables(self) -> list[TableStatus]:
-        return self._host.tables()
-
-    def inspect_fid(self, fid: int, table: str | None) -> list[InspectedRow]:
-        return self._host.inspect_fid(fid, table)
-
-    def inspect_slot(
-        self, slot: int, table: str | None, rows: int, order: RowOrder = "seen"
-    ) -> list[InspectedSlot]:
-        return self._host.inspect_slot(slot, table, rows, order)
-
-    def expire(self, term: int, *, dry_run: bool = False) -> Mapping[str, int]:
-        return self._host.expire(term, dry_run=dry_run)
-
-    def digest(self) -> str:
-        return self._host.digest()
+        return self._saving.submit(self.shard_server.save, term, after, upto).result()
 
 
 def _node_ip() -> str:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import threading
 from contextlib import suppress
 from functools import partial
-from typing import TYPE_CHECKING, Literal, Protocol
+from typing import TYPE_CHECKING, Literal
 
 from trilith.ingest.errors import SourceError
 from trilith.ingest.stream.prefetch import IDLE, Prefetcher
@@ -16,51 +16,26 @@ from trilith.ps.stream import stage_of
 from trilith.worker.alignment import MAX_DRIFT_S, Alignment, LeftBehindError
 from trilith.worker.early_stopping import EarlyStopping
 from trilith.worker.learner_factory import LearnerFactory, WorkerSettings
+from trilith.worker.stream.reader import StreamRequest
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Sequence
+    from collections.abc import Callable, Iterator
 
     from trilith.model.features import FeatureLayout
     from trilith.model.model import Model
     from trilith.ps.client import RoutingClient
-    from trilith.ps.store.manifest import Skips
     from trilith.ps.stream import Positions
     from trilith.worker.assigned_stream import AssignedStream
     from trilith.worker.heartbeat import Assignment
     from trilith.worker.learners import Learner, Ready
     from trilith.worker.stages import Stages
-    from trilith.worker.stream.aligned import Windows
     from trilith.worker.stream.preparation import Prepared
 
     # The remaining passes, each as its number and its training batches.
     Passes = Iterator[tuple[int, Iterator[Prepared]]]
+    OpenStream = Callable[[StreamRequest], Passes]
     # land: wait for the calls in flight. drop: abandon them, because some will never return.
     Interruption = Literal["land", "drop"]
-
-
-class OpenStream(Protocol):
-    """A callable that opens stream partitions for training."""
-
-    def __call__(
-        self,
-        partitions: Sequence[str],
-        states: Sequence[Positions],
-        skips: Skips,
-        only_uneven: bool,
-        is_over: Callable[[], bool],
-        windows: Windows | None,
-        until: Positions | None,
-        /,
-    ) -> Passes:
-        """Open the partitions, and return an iterator of batches for each pass over the data.
-
-        states: Each shard's stream offsets. Reading starts at the oldest.
-        only_uneven: Read only the records that some shards have applied and others have not.
-        is_over: Returns whether to end a live stream.
-        windows: Aligns the stream with the streams of other workers, if there are any.
-        until: The offsets at which to end, by the partitions' names in each pass.
-        """
-        ...
 
 
 # How long to wait for the stream before checking for other work, with and without batches in flight.
@@ -137,8 +112,8 @@ class BatchLoop:
         """Read the rest of the first pass to find its last batches. Return False if interrupted."""
         own = stream.assignment
         alignment = self._alignment(own, client, lambda: False)
-        arguments = own.partitions, stream.all_states, own.skips, False, lambda: False, None, None
-        with Prefetcher(next(self._open_stream(*arguments))[1]) as ahead, suppress(StopIteration):
+        request = StreamRequest(own.partitions, stream.all_states, own.skips)
+        with Prefetcher(next(self._open_stream(request))[1]) as ahead, suppress(StopIteration):
             while interruption() is None:
                 if (prepared := ahead.next_within(_QUIET_S)) is not IDLE:
                     stopping.add(prepared)
@@ -165,10 +140,16 @@ class BatchLoop:
             return is_left.is_set()
 
         alignment = None if only_uneven else self._alignment(own, client, is_over)
-        passes = self._open_stream(  # 3
-            own.partitions, stream.all_states, own.skips, only_uneven, is_over, alignment, until
+        request = StreamRequest(
+            own.partitions,
+            stream.all_states,
+            own.skips,
+            only_uneven=only_uneven,
+            is_over=is_over,
+            windows=alignment,
+            until=until,
         )
-        for number, batches in passes:
+        for number, batches in self._open_stream(request):  # 3
             # Validate on the first pass only. Later passes would inflate the metrics.
             stream.ledger.validating = number == 0
             stream.is_unchecked = number > 0 and not until

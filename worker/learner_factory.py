@@ -18,7 +18,7 @@ from trilith.worker.example_learners import example_learner, has_local_shard
 from trilith.worker.feed import ExposureLearner
 from trilith.worker.grain import Grain, trains_per_example
 from trilith.worker.heartbeat import BEAT_S, Assignment
-from trilith.worker.learners import BatchLearner, flattened, with_lookups, without_lookups
+from trilith.worker.learners import BatchLearner, ready_batches
 from trilith.worker.pipeline import PipelinedLearner
 from trilith.worker.recommender_learner import RecommenderLearner
 from trilith.worker.retrieval_sampler import RetrievalSampler
@@ -131,10 +131,10 @@ class LearnerFactory:
     def readied(self, batches: Iterable[Prepared], learner: Learner) -> Iterator[Ready]:
         """Yield the batches in the form that the learner takes."""
         if self.recommends or any(one.id_columns for one in self._settings.enrichers):
-            return without_lookups(batches)  # the IDs are not needed, or not known yet
-        if not learner.needs_lookups:
-            return flattened(batches, self._layout)
-        return with_lookups(batches, self._layout, flat=self._is_by_example)
+            # The IDs are not needed, or not known yet.
+            return ready_batches(batches, self._layout, lookups=False)
+        flat = self._is_by_example or not learner.needs_lookups
+        return ready_batches(batches, self._layout, lookups=learner.needs_lookups, flat=flat)
 
     def loss_of(self, client: RoutingClient, batches: Iterable[Prepared]) -> float:
         """Return the served model's log loss or squared error, or their geometric mean over several labels."""

@@ -247,40 +247,22 @@ class BatchLearner(SynchronousLearner):
         return self._client.push(step.push(self._generation, ready.state))
 
 
-def with_lookups(
-    batches: Iterable[Prepared], layout: FeatureLayout, *, flat: bool = False
+def ready_batches(
+    batches: Iterable[Prepared], layout: FeatureLayout, *, lookups: bool, flat: bool = False
 ) -> Iterator[Ready]:
-    """Yield each batch with its deduplicated feature IDs, which are computed ahead on the reader thread.
+    """Yield each batch with the forms of its feature IDs that a learner needs. Runs on the reader thread.
 
-    flat: Whether to flatten the feature IDs too, for a per-example learner.
+    lookups: Whether to deduplicate the feature IDs. flat: Whether to flatten them by example.
     """
-    lookups, flattener = LookupBuilder(layout.tables), Flattener(layout.fields)
+    builder = LookupBuilder(layout.tables) if lookups else None
+    flattener = Flattener(layout.fields) if flat else None
     try:
         for prepared in batches:
             batch, known = prepared.batch, prepared.lookups
             yield Ready(
                 prepared,
-                lookups.build(batch) if known is None else known,
-                flat=flattener.flatten(batch) if flat else None,
+                {} if builder is None else builder.build(batch) if known is None else known,
+                flat=None if flattener is None else flattener.flatten(batch),
             )
-    finally:
-        close_stream(batches)
-
-
-def without_lookups(batches: Iterable[Prepared]) -> Iterator[Ready]:
-    """Yield batches without deduplicating their feature IDs, for a learner that looks up rows itself."""
-    try:
-        for prepared in batches:
-            yield Ready(prepared, {})
-    finally:
-        close_stream(batches)
-
-
-def flattened(batches: Iterable[Prepared], layout: FeatureLayout) -> Iterator[Ready]:
-    """Yield batches with their feature IDs flattened by example, for a per-example learner."""
-    flattener = Flattener(layout.fields)
-    try:
-        for prepared in batches:
-            yield Ready(prepared, {}, flat=flattener.flatten(prepared.batch))
     finally:
         close_stream(batches)

@@ -105,10 +105,12 @@ class CheckpointStore:
 
     @property
     def term(self) -> int:
+        """This coordinator's first fencing token, which lets shard servers reject older coordinators."""
         return self._term
 
     @property
     def generation(self) -> int:
+        """The most recently issued fencing token."""
         return self._lease.fencing_token
 
     @property
@@ -117,14 +119,17 @@ class CheckpointStore:
         return self._maintenance
 
     def draw(self) -> int:
+        """Issue a new, globally unique fencing token. Raises FencedError, StoreUnavailableError."""
         return self._lease.advance()
 
     def check(self) -> None:
+        """Renew the checkpoint store lock. Raises FencedError if another coordinator has taken over."""
         with self.attempt():
             self._lease.renew()
             self._lease.check()
 
     def announce(self, admin: str) -> None:
+        """Publish the address of the job's admin service."""
         self._lease.renew(admin)
 
     def restoring(self) -> Restorer:
@@ -145,6 +150,7 @@ class CheckpointStore:
         chains: Sequence[ShardChain],
         manifest: Manifest | None,
     ) -> None:
+        """Prepare to write checkpoints that build on `manifest`. `chains` lists its files for each shard."""
         self._newest = manifest
         self._writer = StoreWriter(
             self._location,
@@ -208,9 +214,11 @@ class CheckpointStore:
 
     @property
     def newest(self) -> Manifest | None:
+        """The checkpoint from which the job would resume, or None."""
         return self._newest
 
     def latest(self) -> Manifest | None:
+        """Return the newest checkpoint's manifest, updated to use any files that compaction has merged."""
         newest = self._newest
         if newest is None:
             return None
@@ -219,9 +227,11 @@ class CheckpointStore:
         return replace(newest, shards=chains) if fits else newest
 
     def saved(self, shard: int) -> Cursor:
+        """Return the newest model version of a shard that is saved in the store."""
         return self._writer.chains[shard].cursor
 
     def checkpoints(self, requested: str) -> CheckpointStore:
+        """Return this store. NoStore instead raises NoStoreError, which names the action `requested`."""
         del requested
         return self
 
@@ -266,6 +276,7 @@ class CheckpointStore:
         return self._maintenance.paused()
 
     def status(self) -> StoreStatus:
+        """Return the store's status without blocking."""
         newest, stored, silence = self._newest, self._maintenance.stored, self._silence()
         return StoreStatus(
             url=self.url,
@@ -290,9 +301,11 @@ class CheckpointStore:
         )
 
     def serving(self) -> ServingRecord:
+        """Read the record of the models that the job serves. Raises StoreError."""
         return read_serving_record(self._location)
 
     def keep_serving(self, record: ServingRecord) -> None:
+        """Write the record of the served models. Raises FencedError, StoreUnavailableError."""
         self._lease.check()
         write_serving_record(self._location, record)
 
@@ -300,6 +313,7 @@ class CheckpointStore:
         write_definition(self._location, definition)
 
     def close(self) -> None:
+        """Release the store. Idempotent."""
         self._resources.close()
 
     def _release(self) -> None:

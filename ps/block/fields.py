@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, TypeVar
 
 from trilith.base.errors import CorruptFileError
 from trilith.ps.block.block import Cursor
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
+
+T = TypeVar("T")
 
 _LEAST = -(1 << 63)
 _MOST = (1 << 63) - 1
@@ -30,24 +32,13 @@ class Fields:
         return CorruptFileError(self._name, f"{self._what} {how}")
 
     def text(self) -> str:
-        found = self.take()
-        if not isinstance(found, str):
-            raise self.malformed(f"has a field of type {type(found).__name__}, expected a string")
-        return found
+        return self._take_typed(str, "a string")
 
     def octets(self) -> bytes:
-        found = self.take()
-        if not isinstance(found, bytes):
-            raise self.malformed(f"has a field of type {type(found).__name__}, expected bytes")
-        return found
+        return self._take_typed(bytes, "bytes")
 
     def flag(self) -> bool:
-        found = self.take()
-        if not isinstance(found, bool):
-            raise self.malformed(
-                f"has a field of type {type(found).__name__}, expected true or false"
-            )
-        return found
+        return self._take_typed(bool, "true or false")
 
     def optional_text(self) -> str | None:
         found = self.take()
@@ -119,3 +110,9 @@ class Fields:
             return next(self._left)
         except StopIteration:
             raise self.malformed(f"ends after only {self.length} fields") from None
+
+    def _take_typed(self, kind: type[T], expected: str) -> T:
+        found = self.take()
+        if not isinstance(found, kind):
+            raise self.malformed(f"has a field of type {type(found).__name__}, expected {expected}")
+        return found

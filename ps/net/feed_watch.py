@@ -6,6 +6,7 @@ import logging
 import threading
 from typing import TYPE_CHECKING
 
+from trilith.base.backoff import RetryDelays
 from trilith.base.errors import BlockGapError, ForeignBlockError, NotLeadingError, PsError
 
 if TYPE_CHECKING:
@@ -17,9 +18,7 @@ logger = logging.getLogger(__name__)
 
 # The long-poll timeout. An idle shard costs one call per interval.
 WAIT_S = 5.0
-# The retry delay for a failing source doubles from the first value up to the last.
-_FIRST_DELAY_S = 0.02
-_LAST_DELAY_S = 0.5
+_DELAYS = RetryDelays(first_s=0.02, max_s=0.5)
 # A new leader is normally known within this many tries, about ten seconds.
 _MOVED_TRIES = 25
 # The pause after an empty response, so that a source that does not wait causes no busy loop.
@@ -123,12 +122,12 @@ class BlockPrefetcher:
                 if failures > _MOVED_TRIES:
                     self._record_fault(error, failures)
                 self._on_moved()
-                self._pause(_delay_s(failures))
+                self._pause(_DELAYS.after(failures))
             except Exception as error:  # noqa: BLE001  # a watch outlives whatever its source does
                 failures += 1
                 news = False
                 self._record_fault(error, failures)
-                self._pause(_delay_s(failures))
+                self._pause(_DELAYS.after(failures))
             else:
                 failures, self._fault = 0, None
                 news = self._record(after, blocks, None)
@@ -161,8 +160,3 @@ class BlockPrefetcher:
     def _pause(self, seconds: float) -> None:
         with self._changed:
             self._changed.wait_for(lambda: self._stopped, seconds)
-
-
-def _delay_s(failures: int) -> float:
-    """Return the retry delay after this many consecutive failures."""
-    return min(_LAST_DELAY_S, _FIRST_DELAY_S * 2.0 ** min(failures - 1, 20))

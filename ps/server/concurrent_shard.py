@@ -330,7 +330,7 @@ class ConcurrentShard:
             self._hand_on(block, _rows(self._shard))
         return True
 
-    def lead(self, generation: int, epoch: int, follows: Cursor | None) -> None:
+    def lead(self, generation: int, epoch: int) -> None:
         """Make this process the shard's leader, with `generation` as its fencing token. Raises SpecError."""
         with self._sealing:
             self._finish()
@@ -342,7 +342,7 @@ class ConcurrentShard:
                 self._must_rise_to(generation)
                 # Follow the readers' cursor. After an earlier promotion with no sealed epoch, the shard's own
                 # cursor is one that no reader can have.
-                after = follows or self.uncommitted.end
+                after = self.uncommitted.end
                 self._shard.promote(generation, epoch=max(epoch, at.epoch), follows=after)
                 self.uncommitted.bridge(after)
                 self._before_log.add(after)

@@ -106,9 +106,7 @@ class ShardPort(Protocol):
         """
         ...
 
-    def lead(
-        self, term: int, generation: int, *, epoch: int, follows: Cursor | None = None
-    ) -> ShardServerStatus:
+    def lead(self, term: int, generation: int, *, epoch: int) -> ShardServerStatus:
         """Become the leader with fencing token `generation`, and number new model versions after `epoch`.
 
         See Shard.promote. Raises SpecError if the server holds no shard, or one with a higher fencing token.

@@ -170,9 +170,7 @@ class ShardServer(ShardAccess):
                 self._follow(spec, shards, manifest, leader)  # 4
         return self.hello()
 
-    def lead(
-        self, term: int, generation: int, *, epoch: int, follows: Cursor | None = None
-    ) -> ShardServerStatus:
+    def lead(self, term: int, generation: int, *, epoch: int) -> ShardServerStatus:
         """Become the shard's leader (see ShardPort.lead).
 
         1. Check the coordinator's fencing token, `term`.
@@ -187,7 +185,7 @@ class ShardServer(ShardAccess):
             self._must_hold("lead")
             with self._changing:
                 self._stop_following()  # 2
-            self._must_hold("lead").lead(generation, epoch, follows)  # 3
+            self._must_hold("lead").lead(generation, epoch)  # 3
         return self.hello()
 
     def step_down(self, term: int) -> ShardServerStatus:

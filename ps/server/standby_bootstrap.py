@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
 from trilith.base.errors import NoCheckpointError, NoStoreError
@@ -20,6 +20,7 @@ if TYPE_CHECKING:
     from trilith.ps.store.manifest import Manifest
 
 
+@dataclass(slots=True)
 class StandbyBootstrap:
     """A builder of the initial state of a standby (a shard's backup copy). Methods raise PsError on failure.
 
@@ -27,49 +28,38 @@ class StandbyBootstrap:
     newest: Whether the first attempt also uses the newest checkpoint.
     """
 
-    def __init__(
-        self,
-        store: Callable[[], Location],
-        hold: Callable[[Shard, int], ConcurrentShard],
-        prepare: Callable[[ShardSpec], None],
-        spec: ShardSpec,
-        shards: int,
-        manifest: Manifest | None,
-        *,
-        newest: bool,
-    ) -> None:
-        self._store = store
-        self._hold = hold
-        self._prepare = prepare
-        self._spec = spec
-        self._shards = shards
-        self._manifest = manifest
-        self._newest = newest
+    store: Callable[[], Location]
+    hold: Callable[[Shard, int], ConcurrentShard]
+    prepare: Callable[[ShardSpec], None]
+    spec: ShardSpec
+    shards: int
+    manifest: Manifest | None
+    newest: bool
 
     def from_store(self, release: Callable[[], None]) -> ConcurrentShard:
         """Compile the shard's kernels, then restore it from a checkpoint, after `release` frees the old copy."""
-        self._prepare(self._spec)
-        manifest = newest_manifest(self._store(), self._shards) if self._newest else self._manifest
-        self._newest = True
+        self.prepare(self.spec)
+        manifest = newest_manifest(self.store(), self.shards) if self.newest else self.manifest
+        self.newest = True
         if manifest is not None:
             release()
-        shard = restored_shard(self._store, manifest, self._spec, self._shards)
-        return self._hold(shard, self._shards)
+        shard = restored_shard(self.store, manifest, self.spec, self.shards)
+        return self.hold(shard, self.shards)
 
     def from_base(self, pieces: Iterable[Block]) -> ConcurrentShard:
         """Build the standby shard from the pieces of a full snapshot of the leader."""
-        shard = Shard(self._spec)
+        shard = Shard(self.spec)
         for piece in pieces:
             shard.reserve(announced_rows(piece) if piece.base else {})
             for name, rows in piece.tables.items():
                 shard.load(name, rows)
         shard.adopt(replace(piece, base=True))
-        return self._hold(shard, self._shards)
+        return self.hold(shard, self.shards)
 
     def saved(self) -> Cursor | None:
         """Return the shard's model version in the newest checkpoint, or None if there is no checkpoint."""
         try:
-            manifest = newest_manifest(self._store(), self._shards)
+            manifest = newest_manifest(self.store(), self.shards)
         except (NoCheckpointError, NoStoreError):
             return None
-        return cursor_of(manifest, self._spec.shard, self._shards)
+        return cursor_of(manifest, self.spec.shard, self.shards)

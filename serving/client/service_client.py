@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any
 
 import grpc
 
+from trilith.base.backoff import RetryDelays
 from trilith.base.clock import SystemClock
 from trilith.base.contexts import Closing
 from trilith.serving.client.server_list import ServerList
@@ -50,7 +51,7 @@ class RetrySettings:
 
     def bound_s(self, rounds: int) -> float:
         """Return the maximum delay after `rounds` (at least 1) rounds."""
-        return float(min(self.max_s, self.first_s * 2 ** min(rounds - 1, 20)))
+        return RetryDelays(self.first_s, self.max_s).after(rounds)
 
 
 class RetryBudget:

@@ -13,6 +13,7 @@ import threading
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
+from trilith.base.backoff import RetryDelays
 from trilith.base.errors import SpecError
 from trilith.base.process_channel import Parcel, ProcessChannel
 from trilith.base.rpc.addresses import join_host_port
@@ -37,7 +38,6 @@ from trilith.serving.multiprocess.process_messages import (
 )
 from trilith.serving.multiprocess.shared_model import shared
 from trilith.serving.multiprocess.shared_port import SharedPort
-from trilith.serving.replica.follower import RetryDelays
 from trilith.serving.replica.row_store import shared_stores
 from trilith.serving.server.metrics import ServingMetrics, serve_metrics
 

@@ -7,8 +7,8 @@ import threading
 import traceback
 from typing import TYPE_CHECKING
 
+from trilith.base.backoff import RetryDelays
 from trilith.base.errors import PsError
-from trilith.serving.replica.follower import RetryDelays
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable

@@ -8,6 +8,7 @@ import traceback
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Protocol
 
+from trilith.base.backoff import RetryDelays
 from trilith.base.contexts import Running
 from trilith.base.errors import BlockGapError, ForeignBlockError, NotLeadingError, PsError
 from trilith.ps.status import ReplicaStatus
@@ -35,19 +36,6 @@ class BlockFeed(Protocol):
     def base(self, shard: int) -> Iterable[Block]:
         """Return the latest full snapshot of a shard, in pieces (ps.block.pieces)."""
         ...
-
-
-@dataclass(frozen=True, slots=True)
-class RetryDelays:
-    """An exponential backoff that starts at first_s and doubles up to max_s."""
-
-    first_s: float = 0.05
-    max_s: float = 5.0
-
-    def after(self, failures: int) -> float:
-        """Return the delay after `failures` (at least 1) consecutive failures."""
-        # max_s applies long before 2^20 times first_s; a larger power could overflow.
-        return float(min(self.max_s, self.first_s * 2 ** min(failures - 1, 20)))
 
 
 # A shard's new leader is normally known within this many attempts, about ten seconds.

@@ -92,7 +92,6 @@ class Replica:
         shards: int = 1,
         owner: Owner | None = None,
         dense: Collection[str] = (),
-        staleness_window: int = 4_096,
         prepare: Callable[[Block], Block] = lambda block: block,
         awaits_catch_up: bool = False,
     ) -> None:
@@ -108,7 +107,7 @@ class Replica:
         self._clock = clock
         self._needed = frozenset(dense)
         self._prepare = prepare
-        self._window = StalenessWindow(staleness_window)
+        self._window = StalenessWindow(4_096)
         self._applying = threading.Lock()
         self._applied = 0
         self._ignored = self._loading_rows = 0

@@ -7,9 +7,10 @@ import threading
 from functools import partial
 from typing import TYPE_CHECKING
 
+from trilith.base.backoff import RetryDelays
 from trilith.ps.net.feed import LeaderFeed
 from trilith.serving.replica.changeover import Changeover
-from trilith.serving.replica.follower import Follower, RetryDelays
+from trilith.serving.replica.follower import Follower
 from trilith.serving.replica.row_store import shared_stores, stores_of
 
 if TYPE_CHECKING:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import secrets
 import threading
+from collections.abc import Callable
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Protocol
 
@@ -78,12 +79,8 @@ class RowStore(Protocol):
         ...
 
 
-class StoreFactory(Protocol):
-    """A factory of empty row stores for one table, called whenever a shard reloads from a base snapshot."""
-
-    def __call__(self) -> RowStore:
-        """Return an empty row store."""
-        ...
+# Creates an empty row store for one table, whenever a shard reloads from a base snapshot.
+StoreFactory = Callable[[], RowStore]
 
 
 @dataclass(frozen=True, slots=True)

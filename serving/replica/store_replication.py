@@ -7,9 +7,10 @@ import threading
 from functools import partial
 from typing import TYPE_CHECKING
 
+from trilith.base.backoff import RetryDelays
 from trilith.base.errors import ForeignBlockError, NoCheckpointError, PsError
 from trilith.ps.block.block import Cursor
-from trilith.serving.replica.follower import Follower, RetryDelays
+from trilith.serving.replica.follower import Follower
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

@@ -15,6 +15,7 @@ from trilith.base.clock import ManualClock
 from trilith.job import load_job
 from trilith.job.opening.stream import open_stream
 from trilith.job.planner import resolve
+from trilith.worker.stream.reader import StreamRequest
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -39,7 +40,9 @@ def statistics_of(folder: Path, source: dict[str, Any], **changes: Any) -> dict[
         **changes,
     }
     plan = resolve(load_job(write_job(folder, **sections)))
-    [(_, batches)] = open_stream(plan, ManualClock(0), plan.source.partitions(), [{}], {})
+    [(_, batches)] = open_stream(
+        plan, ManualClock(0), StreamRequest(plan.source.partitions(), [{}])
+    )
     statistics = plan.examples.features.statistics
     assert statistics is not None
     found = np.concatenate([statistics.within(each.batch.dense) for each in batches])

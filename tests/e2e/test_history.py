@@ -35,6 +35,7 @@ from trilith.model.assembly.event_time import EventTimeSpec
 from trilith.ps.stream import stage_at, stage_of, staged_name, title_of
 from trilith.serving.replica.freshness import ShardVersion
 from trilith.worker.metrics.progress import HistoryProgress
+from trilith.worker.stream.reader import StreamRequest
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
@@ -264,7 +265,7 @@ def test_what_history_teaches_is_as_old_as_its_events(tmp_path: Path) -> None:
     read_us = {}
     for stage in STAGES:
         names = plan.source.stage(stage).partitions()
-        [(_, batches)] = open_stream(plan, ManualClock(now_us), names, [{}], {})
+        [(_, batches)] = open_stream(plan, ManualClock(now_us), StreamRequest(names, [{}]))
         read_us[stage] = [one.batch.ingest_us for one in batches if one.batch.size]
     assert read_us["history"][0] == FIRST_S * 1_000_000
     assert set(read_us["live"]) == {now_us}

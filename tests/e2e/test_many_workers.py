@@ -27,6 +27,7 @@ from trilith.ps.shard.alignment import Window
 from trilith.tools.report.outcome import outcome
 from trilith.worker.enrichment import EnrichingLearner
 from trilith.worker.stream.batching import Growth
+from trilith.worker.stream.reader import StreamRequest
 
 COUNT = "user view count 1w"
 HISTORY = {"name": "seen", "kind": "history", "of": "item", "by": "user", "last": 1}
@@ -149,7 +150,9 @@ def test_batches_with_statistics_grow_with_several_workers():
     plan, sizes = resolve(parse_job(job_text(source=source, statistics="auto", train=train))), []
     windows = Mock(window=lambda *_: Window(1 << 40), share=0.5)
     plan = replace(plan, train=replace(plan.train, growth=Growth(8, 2)))
-    for _, batches in open_stream(plan, SystemClock(), ["synthetic-0"], [{}], {}, windows=windows):
+    for _, batches in open_stream(
+        plan, SystemClock(), StreamRequest(["synthetic-0"], [{}], windows=windows)
+    ):
         sizes += [one.batch.size for one in batches]
     assert sizes[:14] == [32] * 4 + [64] * 2 + [128] * 8
 

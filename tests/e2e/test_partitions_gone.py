@@ -16,7 +16,7 @@ from trilith.job.planner import resolve
 from trilith.ps.block.block import Cursor
 from trilith.ps.store.description import describe
 from trilith.ps.store.manifest import Manifest, ShardChain
-from trilith.worker.stream.reader import LOST
+from trilith.worker.stream.reader import LOST, StreamRequest
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -65,7 +65,7 @@ def test_what_some_shard_lacks_of_a_file_that_is_gone_is_counted_as_lost(logs: P
     first, second = plan_for(logs).source.partitions()
     (logs / "1.csv").unlink()
     states = [{first: 30, second: 10}, {first: 12, second: 10}]
-    [(_, stream)] = passes(plan_for(logs), [first, second], states, {})
+    [(_, stream)] = passes(plan_for(logs), StreamRequest([first, second], states))
     found: list[MicroBatch] = []
     with pytest.raises(SourceError, match=r"1\.csv at record \d+: the file is gone"):
         found.extend(stream)

@@ -11,6 +11,7 @@ from trilith.job import parse_job
 from trilith.job.opening.stream import open_stream
 from trilith.job.planner import resolve
 from trilith.job.warmup import warm_up
+from trilith.worker.stream.reader import StreamRequest
 
 IDS = ("user", "item", "site")
 USER, ITEM, SITE = ({"name": name, "kind": "categorical"} for name in IDS)
@@ -86,7 +87,9 @@ def test_the_warm_up_compiles_the_kernels_if_a_second_chunk_may_follow(
 
 def test_batches_and_quarantined_records_are_those_of_strings(log):
     def read(plan):
-        [(_, batches)] = open_stream(plan, ManualClock(), plan.source.partitions(), [{}], {})
+        [(_, batches)] = open_stream(
+            plan, ManualClock(), StreamRequest(plan.source.partitions(), [{}])
+        )
         return [
             (
                 [column.fids.tolist() for column in prepared.batch.columns.values()],
@@ -105,7 +108,9 @@ def test_batches_and_quarantined_records_are_those_of_strings(log):
 def test_pair_counts_see_the_same_examples_if_batches_are_prepared_together(log, monkeypatch):
     def read():
         plan = plan_of(log, pairs="auto")
-        [(_, batches)] = open_stream(plan, ManualClock(), plan.source.partitions(), [{}], {})
+        [(_, batches)] = open_stream(
+            plan, ManualClock(), StreamRequest(plan.source.partitions(), [{}])
+        )
         seen = [prepared.seen for prepared in batches]
         arrays = [(s.groups, s.places, s.batch.labels, s.batch.columns["user"].fids) for s in seen]
         return [[array.tolist() for array in own] for own in arrays], seen[0].batch.dense.base

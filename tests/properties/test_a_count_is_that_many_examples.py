@@ -19,6 +19,7 @@ from trilith.job.opening.stream import open_stream
 from trilith.job.planner import resolve
 from trilith.model.assembly.assemble import concatenated
 from trilith.worker.stream import counts as repeats
+from trilith.worker.stream.reader import StreamRequest
 
 pytestmark = pytest.mark.system
 
@@ -210,7 +211,9 @@ def test_a_restart_trains_on_every_example_once_and_on_none_before_its_day(tmp_p
 
     def trained(begin, end):
         until = {name: end}
-        [(_, stream)] = open_stream(plan, ManualClock(0), [name], [{name: begin}], {}, until=until)
+        [(_, stream)] = open_stream(
+            plan, ManualClock(0), StreamRequest([name], [{name: begin}], until=until)
+        )
         return concatenated([prepared.batch for prepared in stream])
 
     def examples(batch):
@@ -230,7 +233,7 @@ def test_a_restart_cuts_the_same_batches(tmp_path):
     [name] = plan.source.partitions()
 
     def cuts(begin):
-        [(_, stream)] = open_stream(plan, ManualClock(0), [name], [{name: begin}], {})
+        [(_, stream)] = open_stream(plan, ManualClock(0), StreamRequest([name], [{name: begin}]))
         return [(prepared.records.begin, prepared.batch.size) for prepared in stream]
 
     whole = cuts(0)
@@ -246,7 +249,7 @@ def test_skipped_records_neither_read_a_block_again_nor_reset_the_time(tmp_path,
     [name] = plan.source.partitions()
     monkeypatch.setattr(opening, "_read_again", read := Mock(wraps=opening._read_again))
     skips = {name: ((50, 100), (200, 288))}
-    [(_, stream)] = open_stream(plan, ManualClock(0), [name], [{}], skips)
+    [(_, stream)] = open_stream(plan, ManualClock(0), StreamRequest([name], [{}], skips))
     batch = concatenated([prepared.batch for prepared in stream])
     assert read.call_count == 1
     assert set(batch.event_ts_us) == {1_700_000_000 * 10**6}

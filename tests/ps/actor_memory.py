@@ -37,7 +37,7 @@ def main(store: str) -> None:
             push = Push(
                 (Span("p", epoch, epoch + 1),), 0, rows={"rows": RowGradients(fids, grads, counts)}
             )
-            actor._host.push(push)  # as its data service does
+            actor.shard_server.push(push)  # as its data service does
             epoch += 1
             thread.submit(actor.cut, 1, epoch, 0).result()
             sealed = thread.submit(actor.seal, 1, epoch, 0).result()

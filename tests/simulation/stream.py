@@ -40,8 +40,8 @@ if TYPE_CHECKING:
     from trilith.ps.store.settings import StoreSection
     from trilith.ps.stream import Positions
     from trilith.worker.batch_loop import Passes
-    from trilith.worker.stream.aligned import Windows
     from trilith.worker.stream.preparation import Prepared
+    from trilith.worker.stream.reader import StreamRequest
 
 TABLE = "embedding"
 # Each record has an ID of its own, and one of a few groups, whose rows many batches update.
@@ -118,23 +118,11 @@ class Stream:
     def _length(self, partition: str) -> int:
         return sum(self.lengths[name] for name in self._replaced.get(partition, [partition]))
 
-    def open(
-        self,
-        plan: Plan,
-        partitions: Sequence[str],
-        states: Sequence[Positions],
-        skips: Skips,
-        only_uneven: bool,
-        is_over: Callable[[], bool],
-        windows: Windows | None,
-        until: Positions | None,
-    ) -> Passes:
+    def open(self, plan: Plan, request: StreamRequest) -> Passes:
         """Open the stream with the product's reader, slowed to this stream's pace."""
         clock = self._scheduler
-        for number, batches in open_stream(
-            plan, clock, partitions, states, skips, only_uneven, is_over, windows, until
-        ):
-            yield number, self._paced(batches, is_over)
+        for number, batches in open_stream(plan, clock, request):
+            yield number, self._paced(batches, request.is_over)
 
     def _paced(
         self, batches: Iterator[Prepared], is_over: Callable[[], bool]

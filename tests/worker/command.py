@@ -19,7 +19,7 @@ from trilith.worker.learner_factory import WorkerSettings
 from trilith.worker.loop import WorkerLoop
 from trilith.worker.metrics.progressive import MetricsSpec
 from trilith.worker.stream.preparation import prepare
-from trilith.worker.stream.reader import StreamReader
+from trilith.worker.stream.reader import StreamReader, StreamRequest
 from trilith.worker.stream.skip_ranges import drop_skipped
 
 if TYPE_CHECKING:
@@ -31,12 +31,10 @@ if TYPE_CHECKING:
     from trilith.model.assembly.assemble import ExampleSpec
     from trilith.model.model import Model
     from trilith.ps.store.manifest import Skips
-    from trilith.ps.stream import Positions
     from trilith.serving.heartbeat import DesiredReplicaState, ReplicaHeartbeat
     from trilith.worker.batch_loop import OpenStream, Passes
     from trilith.worker.heartbeat import WorkerHeartbeat
     from trilith.worker.state import WorkerState
-    from trilith.worker.stream.aligned import Windows
     from trilith.worker.stream.event_keys import UniqueEvents
 
 BEAT_S = 0.01
@@ -137,29 +135,21 @@ def opened(
 ) -> OpenStream:
     """How a worker reads this source, pass by pass."""
 
-    def open_stream(
-        partitions: Sequence[str],
-        states: Sequence[Positions],
-        skips: Skips,
-        only_uneven: bool,
-        is_over: Callable[[], bool],
-        windows: Windows | None,
-        until: Positions | None = None,
-    ) -> Passes:
+    def open_stream(request: StreamRequest) -> Passes:
         for number in range(passes):
             reader = StreamReader(
                 SourcePass(source, number) if number else source,
                 examples.event_time,
                 columns=examples.columns,
                 batch_size=batch_size,
-                is_over=is_over,
-                until=until,
-                windows=windows,
+                is_over=request.is_over,
+                until=request.until,
+                windows=request.windows,
                 pass_number=number,
             )
-            names = [name_in_pass(one, number) for one in partitions]
-            stream = reader.read(names, states, only_uneven=only_uneven)
-            left = drop_skipped(stream, skips_in_pass(skips, number))
+            names = [name_in_pass(one, number) for one in request.partitions]
+            stream = reader.read(names, request.states, only_uneven=request.only_uneven)
+            left = drop_skipped(stream, skips_in_pass(request.skips, number))
             yield number, prepare(left, examples, SystemClock(), unique=unique)
 
     return open_stream

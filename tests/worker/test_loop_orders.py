@@ -21,6 +21,7 @@ from trilith.job.opening.stream import open_stream, passes
 from trilith.ps.shard.shard import Shard
 from trilith.worker.actor import WorkerActor
 from trilith.worker.metrics.progressive import ProgressiveMetrics
+from trilith.worker.stream.reader import StreamRequest
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -376,7 +377,7 @@ def read(plan: Plan, partitions: Sequence[str], *states: Positions) -> list[tupl
     """The spans of all batches, with the pass that each is of."""
     return [
         (number, span)
-        for number, stream in passes(plan, partitions, states, {})
+        for number, stream in passes(plan, StreamRequest(partitions, states))
         for batch in stream
         for span in batch.spans
     ]

@@ -279,9 +279,6 @@ class Poisson(_LossOfAmounts):
     def _variance(self, means: F32) -> F32:
         return means
 
-    def errors(self, logits: F32, predictions: F32, labels: F32) -> F32:  # noqa: ARG002
-        return predictions - labels
-
 
 class Squared(NumericLoss):
     """Squared loss for labels of any scale and sign, where the logit is the expected label.
@@ -300,9 +297,6 @@ class Squared(NumericLoss):
 
     def graph(self, logits: Value) -> Value:
         return logits
-
-    def errors(self, logits: F32, predictions: F32, labels: F32) -> F32:  # noqa: ARG002
-        return predictions - labels
 
     def logits_of(self, predictions: F32) -> F32:
         return predictions

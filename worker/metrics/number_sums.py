@@ -106,6 +106,10 @@ class NumberSums:
         """Add the `rows` of `other`, which may be this object, to the rows `into`."""
         np.add.at(self._sums, into, other._sums[rows])
 
+    def merge(self, other: NumberSums) -> None:
+        """Add the sums of `other`, which has as many groups."""
+        self._sums += other._sums
+
     def move_rows(self, rows: I64) -> None:
         """Move row rows[i] to row i, and zero the remaining rows. `rows` must be unique."""
         kept = self._sums[rows]

@@ -9,7 +9,7 @@ import numpy as np
 from trilith.worker.errors import MetricsError
 from trilith.worker.metrics.auc import exact_auc
 from trilith.worker.metrics.closed_windows import ClosedWindows
-from trilith.worker.metrics.number_sums import NumberSums, SettledNumbers
+from trilith.worker.metrics.number_sums import NumberSums
 from trilith.worker.metrics.summary import WindowSummary
 from trilith.worker.metrics.sums import WEIGHT_ONE, ScoreSums, SettledSums
 
@@ -93,26 +93,6 @@ class _Window:
             self._keep(scores, labels, weights)
 
 
-class _NumberWindow:
-    def __init__(self) -> None:
-        self.sums = NumberSums(1)
-
-    def add(self, predictions: F64, labels: F64, weights: I64 | None) -> None:
-        self.sums.add(predictions, labels, weights=weights)
-
-    def settled(self) -> SettledNumbers:
-        return self.sums.settled()
-
-    def merge(self, other: _NumberWindow) -> None:
-        self.sums.add_rows(other.sums, _FIRST, _FIRST)
-
-    def to_dict(self) -> dict[str, Any]:
-        return self.sums.to_dict()
-
-    def load(self, state: Mapping[str, Any]) -> None:
-        self.sums.load(state)
-
-
 class EventTimeWindows:
     """Metrics per event-time window. Windows are `window_us` long and aligned to the Unix epoch.
 
@@ -140,7 +120,7 @@ class EventTimeWindows:
         self._n_bins = n_bins
         self._exact_limit = exact_limit
         self._keep = keep
-        # All _Window or all _NumberWindow.
+        # All _Window or all NumberSums.
         self._windows: dict[int, Any] = {}
         self._closed = ClosedWindows.empty(of_numbers=of_numbers)
 
@@ -155,7 +135,7 @@ class EventTimeWindows:
         if first == latest // self.window_us >= (clock - self.lateness_us) // self.window_us:
             # The usual case: one open window gets all examples. It keeps the arrays, so it gets copies.
             self._window(first).add(
-                logits.copy(), labels.copy(), None if weights is None else weights.copy()
+                logits.copy(), labels.copy(), weights=None if weights is None else weights.copy()
             )
             return self._advance(clock)
         numbers, late = self.numbers_of(event_ts_us)
@@ -163,7 +143,7 @@ class EventTimeWindows:
         for number in np.unique(numbers[~late]):
             chosen = (numbers == number) & ~late
             own = None if weights is None else weights[chosen]
-            self._window(int(number)).add(logits[chosen], labels[chosen], own)
+            self._window(int(number)).add(logits[chosen], labels[chosen], weights=own)
         return self._advance(clock)
 
     def numbers_of(self, event_ts_us: I64) -> tuple[I64, Bool]:
@@ -232,7 +212,7 @@ class EventTimeWindows:
     def _window(self, number: int) -> Any:
         if number not in self._windows:
             self._windows[number] = (
-                _NumberWindow() if self._of_numbers else _Window(self._n_bins, self._exact_limit)
+                NumberSums(1) if self._of_numbers else _Window(self._n_bins, self._exact_limit)
             )
         return self._windows[number]
 

@@ -102,11 +102,8 @@ def merged(
             if waiting and (waiting[-1].feed.earliest, waiting[-1].rank) < limit:
                 # Merge up to the next partition's earliest time, then open that partition.
                 limit = (waiting[-1].feed.earliest, waiting[-1].rank)
-                parts = [(one, one.count_to(limit)) for one in ready]
                 active.append(waiting.pop())
-            else:
-                parts = [(one, one.count_to(limit)) for one in ready]
-            parts = [(one, count) for one, count in parts if count]
+            parts = [(reading, count) for reading in ready if (count := reading.count_to(limit))]
             if parts:
                 piece = _piece(parts, place)
                 place = piece.end

@@ -8,7 +8,7 @@ offsets to those of each next shard, and then to its end.
 from __future__ import annotations
 
 from contextlib import closing
-from dataclasses import replace
+from dataclasses import dataclass, field, replace
 from functools import partial
 from itertools import pairwise
 from typing import TYPE_CHECKING
@@ -44,6 +44,7 @@ if TYPE_CHECKING:
     from trilith.ingest.stream.event_times import TimedChunk
     from trilith.ingest.stream.events import EventChunk, LiveSource, Source
     from trilith.model.assembly.event_time import EventTimeSpec
+    from trilith.ps.store.manifest import Skips
     from trilith.ps.stream import Positions
     from trilith.worker.stream.aligned import Windows
     from trilith.worker.stream.batching import Sizes
@@ -55,6 +56,28 @@ _QUIET_S, _IDLE_S, _IDLE_WAITS = 0.02, 0.1, 50
 _MOST_ATTEMPTS = 256
 _PREVIEWED_PARTITIONS = 4
 LOST = "could not be read again, after a restart or a shard's failure"
+
+
+@dataclass(frozen=True, slots=True)
+class StreamRequest:
+    """The part of a stream that a worker opens for training.
+
+    partitions: The partitions to read, by their names in the first pass.
+    states: Each shard's stream offsets. Reading starts at the oldest.
+    skips: Offset ranges to leave out.
+    only_uneven: Read only the records that some shards have applied and others have not.
+    is_over: Returns whether to end a live stream.
+    windows: Aligns the stream with the streams of other workers, if there are any.
+    until: The offsets at which to end, by the partitions' names in each pass.
+    """
+
+    partitions: Sequence[str]
+    states: Sequence[Positions]
+    skips: Skips = field(default_factory=dict)
+    only_uneven: bool = False
+    is_over: Callable[[], bool] = lambda: False
+    windows: Windows | None = None
+    until: Positions | None = None
 
 
 class StreamReader:

@@ -56,6 +56,8 @@ _FLUSH_S = 200.0
 class JobActorFactory:
     """A factory that provides the class and constructor arguments of each of a job's Ray actors.
 
+    Every actor has hello(), whose result has `process`, and stay(), which returns after a graceful stop.
+
     access: The job's internal credentials. store: The store's URL. events: Where the events service runs.
     run: The run number, which distinguishes new replicas from those they replace.
     learned: The resumed model, which fixes the feature slots. Set it before creating workers or replicas.
@@ -69,6 +71,7 @@ class JobActorFactory:
     learned: TrainedModel | None = None
 
     def rows_bytes(self, shards: int) -> int | None:
+        """Return the default memory limit of each of `shards` shards, whose resources must be reserved."""
         plan = self.job.plan(source=False)
         return shared_rows_budget(plan, shards, _machines(plan, shards))
 
@@ -101,6 +104,7 @@ class JobActorFactory:
         )
 
     def make_events(self, place: EventsPlace) -> ActorHandle:
+        """Get or create the Ray actor that runs the events service. Raises MachineGoneError."""
         needs = self.job.plan(source=False).cluster.resources.events
         return make_events(self.job.name, EventsActor, (self.job,), needs, place.node_id())
 

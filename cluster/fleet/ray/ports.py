@@ -5,19 +5,16 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Concatenate, ParamSpec, TypeVar
 
 from trilith.cluster.fleet.ray.calls import result_of, submit
-from trilith.ps.actor import ShardActor
 from trilith.ps.server.port import LOAD_S, Work, time_left_s
+from trilith.ps.server.shard_server import ShardServer
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
 
     from ray.actor import ActorHandle
 
-    from trilith.ps.block.block import Cursor
-    from trilith.ps.block.row_order import RowOrder
-    from trilith.ps.server.port import RolledBack, SavedBlock, ShardServerStatus
+    from trilith.ps.server.port import ShardServerStatus
     from trilith.ps.shard.spec import ShardSpec
-    from trilith.ps.status import InspectedRow, InspectedSlot, TableStatus
     from trilith.ps.store.manifest import Manifest
 
 P = ParamSpec("P")
@@ -36,6 +33,17 @@ _WORK: dict[str, Work] = {"seal": "seal", "save": "save"}
 _WORK |= {"restore": "load", "compare": "load", "roll_back": "load"}
 
 
+def _remote(
+    method: Callable[Concatenate[ShardServer, P], R], deadline_s: float
+) -> Callable[Concatenate[ActorPort, P], R]:
+    """Return a method of ActorPort that calls the shard server's `method` with this deadline."""
+
+    def call(port: ActorPort, /, *args: P.args, **named: P.kwargs) -> R:
+        return port.call(method, deadline_s, *args, **named)
+
+    return call
+
+
 class ActorPort:
     """A ps.server.port.ShardPort that calls an actor. `handle` returns the current actor, if there is one.
 
@@ -52,75 +60,41 @@ class ActorPort:
         self._rows_bytes = rows_bytes
         self._handle = handle
 
-    def hello(self) -> ShardServerStatus:
-        return self._call(ShardActor.hello, _HELLO_S)
+    hello = _remote(ShardServer.hello, _HELLO_S)
+    lead = _remote(ShardServer.lead, _TURN_S)
+    step_down = _remote(ShardServer.step_down, _POLL_S)
+    prepare_seal = _remote(ShardServer.prepare_seal, _TURN_S)
+    cut = _remote(ShardServer.cut, _TURN_S)
+    seal = _remote(ShardServer.seal, _TURN_S)
+    save = _remote(ShardServer.save, _SAVE_S)
+    compare = _remote(ShardServer.compare, LOAD_S)
+    roll_back = _remote(ShardServer.roll_back, LOAD_S)
+    tables = _remote(ShardServer.tables, _POLL_S)
+    inspect_fid = _remote(ShardServer.inspect_fid, _POLL_S)
+    inspect_slot = _remote(ShardServer.inspect_slot, _TURN_S)
+    expire = _remote(ShardServer.expire, _TURN_S)
+    digest = _remote(ShardServer.digest, _SAVE_S)
 
     def restore(
         self, term: int, spec: ShardSpec, shards: int, manifest: Manifest | None
     ) -> ShardServerStatus:
         limit = self._rows_bytes.get(shards)
-        return self._call(ShardActor.restore, LOAD_S, term, spec, shards, manifest, limit)
+        return self.call(ShardServer.restore, LOAD_S, term, spec, shards, manifest, limit)
 
     def follow(
         self, term: int, spec: ShardSpec, shards: int, manifest: Manifest | None, leader: str
     ) -> ShardServerStatus:
         limit = self._rows_bytes.get(shards)
-        return self._call(ShardActor.follow, _TURN_S, term, spec, shards, manifest, leader, limit)
+        return self.call(ShardServer.follow, _TURN_S, term, spec, shards, manifest, leader, limit)
 
-    def lead(
-        self, term: int, generation: int, *, epoch: int, follows: Cursor | None = None
-    ) -> ShardServerStatus:
-        return self._call(ShardActor.lead, _TURN_S, term, generation, epoch=epoch, follows=follows)
-
-    def step_down(self, term: int) -> ShardServerStatus:
-        return self._call(ShardActor.step_down, _POLL_S, term)
-
-    def prepare_seal(self, term: int) -> None:
-        self._call(ShardActor.prepare_seal, _TURN_S, term)
-
-    def cut(self, term: int, epoch: int, sealed_us: int) -> None:
-        self._call(ShardActor.cut, _TURN_S, term, epoch, sealed_us)
-
-    def seal(self, term: int, epoch: int, sealed_us: int) -> Cursor:
-        return self._call(ShardActor.seal, _TURN_S, term, epoch, sealed_us)
-
-    def save(self, term: int, after: Cursor, upto: int | None = None) -> SavedBlock:
-        return self._call(ShardActor.save, _SAVE_S, term, after, upto)
-
-    def compare(self, manifest: Manifest) -> RolledBack:
-        return self._call(ShardActor.compare, LOAD_S, manifest)
-
-    def roll_back(
-        self, term: int, manifest: Manifest, present: Manifest, generation: int, *, epoch: int
-    ) -> RolledBack:
-        return self._call(
-            ShardActor.roll_back, LOAD_S, term, manifest, present, generation, epoch=epoch
-        )
-
-    def tables(self) -> list[TableStatus]:
-        return self._call(ShardActor.tables, _POLL_S)
-
-    def inspect_fid(self, fid: int, table: str | None) -> list[InspectedRow]:
-        return self._call(ShardActor.inspect_fid, _POLL_S, fid, table)
-
-    def inspect_slot(
-        self, slot: int, table: str | None, rows: int, order: RowOrder = "seen"
-    ) -> list[InspectedSlot]:
-        return self._call(ShardActor.inspect_slot, _TURN_S, slot, table, rows, order)
-
-    def expire(self, term: int, *, dry_run: bool = False) -> Mapping[str, int]:
-        return self._call(ShardActor.expire, _TURN_S, term, dry_run=dry_run)
-
-    def digest(self) -> str:
-        return self._call(ShardActor.digest, _SAVE_S)
-
-    def _call(
+    def call(
         self,
-        method: Callable[Concatenate[ShardActor, P], R],
+        method: Callable[Concatenate[ShardServer, P], R],
         deadline_s: float,
         *args: P.args,
         **named: P.kwargs,
     ) -> R:
+        """Call a method of the shard server in its actor. Raises ShardUnavailableError on a timeout."""
         name = method.__name__
         requested = submit(self._where, self._handle(), name, *args, **named)
 

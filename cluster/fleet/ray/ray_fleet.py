@@ -6,7 +6,7 @@ import re
 import threading
 from contextlib import contextmanager, suppress
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any, Protocol
+from typing import TYPE_CHECKING, Any
 
 from trilith.base.errors import JobBusyError, PsError, SpecError
 from trilith.cluster.coordinator.operation_tracker import NO_REPORTER
@@ -46,7 +46,7 @@ if TYPE_CHECKING:
 
     from trilith.base.clock import Clock
     from trilith.cluster.coordinator.operation_tracker import WaitReporter
-    from trilith.cluster.fleet.ray.events_place import EventsPlace
+    from trilith.cluster.fleet.ray.actor_factory import JobActorFactory
     from trilith.cluster.fleet.ray.placement import PlacementRequest
     from trilith.cluster.fleet.ray.spreading import Spreader
     from trilith.ingest.joiner.status import JoinStatus
@@ -57,42 +57,6 @@ if TYPE_CHECKING:
 _JOINED_S = 1.0
 # How often a wait for processes checks for cancellation.
 _ROUND_S = 0.1
-
-
-class ActorFactory(Protocol):
-    """The provider of each actor's class and constructor arguments.
-
-    Every actor has hello(), whose result has `process`, and stay(), which returns after a graceful stop.
-    """
-
-    def rows_bytes(self, shards: int) -> int | None:
-        """Return the default memory limit of each of `shards` shards, whose resources must be reserved."""
-        ...
-
-    def shard(self, instance: str) -> tuple[type, tuple[Any, ...]]: ...
-
-    def worker(self, number: int) -> tuple[type, tuple[Any, ...]]: ...
-
-    def replica(self, number: int) -> tuple[type, tuple[Any, ...]]: ...
-
-    @property
-    def run(self) -> int:
-        """The number of this run of the job, which tells its replicas from those of the run it replaces."""
-        ...
-
-    @property
-    def store(self) -> str:
-        """The URL of the job's store, with its credentials."""
-        ...
-
-    @property
-    def events(self) -> EventsPlace | None:
-        """The location of the events service, or None if the job has none."""
-        ...
-
-    def make_events(self, place: EventsPlace) -> ActorHandle:
-        """Get or create the Ray actor that runs the events service. Raises MachineGoneError."""
-        ...
 
 
 class ActorInstance:
@@ -127,7 +91,7 @@ class RayFleet:
         self,
         job: str,
         plan: ClusterSection,
-        crew: ActorFactory,
+        crew: JobActorFactory,
         spreader: Spreader,
         clock: Clock,
         notify: Callable[[str], None],

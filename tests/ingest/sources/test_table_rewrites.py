@@ -29,6 +29,7 @@ from trilith.job import load_job
 from trilith.job.opening.stream import passes
 from trilith.job.planner import resolve
 from trilith.model.assembly.event_time import EventTimeSpec
+from trilith.worker.stream.reader import StreamRequest
 
 deltalake = pytest.importorskip("deltalake", reason="deltalake is not installed")
 pytest.importorskip("pyiceberg", reason="pyiceberg is not installed")
@@ -333,7 +334,7 @@ def test_a_worker_learns_from_the_shards_which_rows_are_old(tmp_path: Path) -> N
     lake = Delta(tmp_path)
     runs = trained_and_compacted(lake, [30, 31], timed=True)
     plan = resolve(load_job(job_of(tmp_path, lake)))
-    [(_, batches)] = passes(plan, plan.source.partitions(), [runs.positions], {})
+    [(_, batches)] = passes(plan, StreamRequest(plan.source.partitions(), [runs.positions]))
     times = [at for batch in batches for at in batch.columns["at"].to_pylist()]
     assert sorted(times) == [BEGIN_S + 30, BEGIN_S + 31]
 

@@ -10,12 +10,13 @@ import numpy as np
 
 from tests.conditions import until
 from tests.ps.store.models import TABLES, all_fids
+from trilith.base.backoff import RetryDelays
 from trilith.base.clock import ManualClock, SystemClock
 from trilith.ps.block.block import Cursor
 from trilith.ps.client import RoutingClient
 from trilith.ps.net.feed import LeaderFeed
 from trilith.ps.net.feed_store import StoredBlocks
-from trilith.serving.replica.follower import Follower, RetryDelays
+from trilith.serving.replica.follower import Follower
 from trilith.serving.replica.served_blocks import replica_of, served_selection
 
 if TYPE_CHECKING:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from tests.conditions import until
+from trilith.base.backoff import RetryDelays
 from trilith.base.errors import NotLeadingError
 from trilith.ps.block.block import Block, Cursor
 from trilith.ps.net import feed_watch
@@ -30,7 +31,7 @@ class Moved:
 
 def watched(source: Moved, monkeypatch: pytest.MonkeyPatch) -> None:
     """Until it answers again."""
-    monkeypatch.setattr(feed_watch, "_LAST_DELAY_S", 0.001)
+    monkeypatch.setattr(feed_watch, "_DELAYS", RetryDelays(max_s=0.001))
 
     def look_up() -> None:
         source.faults.append(watch.fault)

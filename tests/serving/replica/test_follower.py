@@ -11,6 +11,7 @@ import pytest
 
 from tests.serving.blocks import MODEL, TABLE, DictStore, block, fids
 from tests.serving.log_feed import LogFeed
+from trilith.base.backoff import RetryDelays
 from trilith.base.clock import ManualClock
 from trilith.base.errors import BlockGapError, NotLeadingError
 from trilith.ps.client import RoutingClient
@@ -22,7 +23,7 @@ from trilith.ps.shard.buckets import dense_owner, even_shard_map
 from trilith.ps.shard.shard import Shard, ShardSpec
 from trilith.ps.stream import Span
 from trilith.ps.table.spec import SlotPolicy, TableSpec
-from trilith.serving.replica.follower import Follower, RetryDelays
+from trilith.serving.replica.follower import Follower
 from trilith.serving.replica.replica import Replica
 from trilith.serving.replica.served_blocks import replica_of
 

@@ -25,6 +25,7 @@ from trilith.tools.compare.learner_server import LearnerServer
 from trilith.tools.compare.packed_batches import pack, unpack
 from trilith.tools.compare.sent_stream import grouped
 from trilith.tools.compare.shared_batches import SharedTrialStream
+from trilith.worker.stream.reader import StreamRequest
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
@@ -151,7 +152,7 @@ def test_a_packed_batch_is_the_same_again(tmp_path: Path) -> None:
     )
     plan = training_only(resolve(load_job(job)))
     stream = SharedTrialStream(plan, with_lookups=True)
-    batches = stream.read(ManualClock(), plan.source.partitions(), [{}], lambda: False)
+    batches = stream.read(ManualClock(), StreamRequest(plan.source.partitions(), [{}]))
     count = 0
     for prepared in batches:
         if prepared is None:

@@ -13,7 +13,7 @@ import pyarrow.compute as pc
 from trilith.ingest.stream.events import close_stream
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Mapping, Sequence
+    from collections.abc import Iterator, Mapping, Sequence
 
     from trilith.ingest.arrow import ArrowArray
     from trilith.ingest.sources.files import DataFile
@@ -50,22 +50,15 @@ class ConstantColumnsReader:
     """A reader wrapper that adds per-file constant columns. A record's own value takes precedence.
 
     select: The columns that the inner reader reads, or None for all.
-    constants: Returns a file's constant columns.
     """
 
-    def __init__(
-        self,
-        reader: Reader,
-        select: Sequence[str] | None,
-        constants: Callable[[DataFile], Constants] = path_constants,
-    ) -> None:
+    def __init__(self, reader: Reader, select: Sequence[str] | None) -> None:
         self._reader = reader
         self._select = None if select is None else frozenset(select)
-        self._constants = constants
 
     def columns(self, file: DataFile) -> Sequence[str]:
         own = self._reader.columns(file)
-        return [*own, *(name for name in self._constants(file) if name not in own)] if own else own
+        return [*own, *(name for name in path_constants(file) if name not in own)] if own else own
 
     def head(self, file: DataFile) -> EventChunk | None:
         chunk = self._reader.head(file)
@@ -78,7 +71,7 @@ class ConstantColumnsReader:
         return _with_all(chunks, wanted) if wanted else chunks
 
     def _wanted(self, file: DataFile) -> Constants:
-        found = self._constants(file)
+        found = path_constants(file)
         if self._select is None or not found:
             return found
         return {name: value for name, value in found.items() if name in self._select}

@@ -34,7 +34,7 @@ from trilith.worker.stream.counts import Counting
 from trilith.worker.stream.delayed import DelayedReader
 from trilith.worker.stream.determinism import watched
 from trilith.worker.stream.preparation import prepare
-from trilith.worker.stream.reader import StreamReader
+from trilith.worker.stream.reader import StreamReader, StreamRequest
 from trilith.worker.stream.replay import with_replays
 from trilith.worker.stream.skip_ranges import drop_skipped
 
@@ -61,28 +61,14 @@ _PADDING, _PADDING_IF_DIVIDED = 1 / 256, 1 / 4
 
 
 def open_stream(
-    plan: Plan,
-    clock: Clock,
-    partitions: Sequence[str],
-    states: Sequence[Positions],
-    skips: Skips,
-    only_uneven: bool = False,
-    is_over: Callable[[], bool] = lambda: False,
-    windows: Windows | None = None,
-    until: Positions | None = None,
-    *,
-    unread: ReadFailures | None = None,
+    plan: Plan, clock: Clock, request: StreamRequest, *, unread: ReadFailures | None = None
 ) -> Iterator[tuple[int, Iterator[Prepared]]]:
-    """Yield each remaining pass over the data as (pass number, training batches). See passes() for arguments."""
+    """Yield each remaining pass over the data as (pass number, training batches). See passes() for `unread`."""
     if unread is not None:
         unread.begin()
-    _, stage = source_of(plan.source, partitions)
-    for number, stream in passes(
-        plan, partitions, states, skips, only_uneven, is_over, windows, until, unread
-    ):
-        size_at = (
-            _batch_sizes(plan, states, number, windows) if _splits_freely(plan, stage) else None
-        )
+    _, stage = source_of(plan.source, request.partitions)
+    for number, stream in passes(plan, request, unread):
+        size_at = _batch_sizes(plan, request, number) if _splits_freely(plan, stage) else None
         delay = None if number else plan.train.delay
         is_loop = plan.train.metrics.loop is not None and stage != "history"
         prepared = prepare(
@@ -91,9 +77,11 @@ def open_stream(
         if plan.examples.features.computed:
             prepared = watched(prepared, plan.examples.features)
         if _may_have_counts(plan):
-            prepared = _counting(plan, clock, skips, partitions).applied_to(prepared)
+            prepared = _counting(plan, clock, request.skips, request.partitions).applied_to(
+                prepared
+            )
         if plan.train.replay is not None:
-            earlier = partial(_examples, plan, clock, skips)
+            earlier = partial(_examples, plan, clock, request.skips)
             prepared = with_replays(prepared, plan.train.replay, earlier)
         if number:
             prepared = (one.repeated_from(0) for one in prepared)
@@ -101,23 +89,13 @@ def open_stream(
 
 
 def passes(
-    plan: Plan,
-    partitions: Sequence[str],
-    states: Sequence[Positions],
-    skips: Skips,
-    only_uneven: bool = False,
-    is_over: Callable[[], bool] = lambda: False,
-    windows: Windows | None = None,
-    until: Positions | None = None,
-    unread: ReadFailures | None = None,
+    plan: Plan, request: StreamRequest, unread: ReadFailures | None = None
 ) -> Iterator[tuple[int, Iterator[MicroBatch]]]:
     """Yield each pass over the source as (pass number, batches that are not yet trained on).
 
-    partitions: The partitions to read, by their names in the first pass.
-    states: The stream offsets that each shard has applied.
-    skips: Offset ranges to leave out.
-    unread: Collects read failures. The remaining arguments are passed on to StreamReader.
+    unread: Collects read failures.
     """
+    partitions, states = request.partitions, request.states
     source, stage = source_of(plan.source, partitions)
     recognise(source, partitions)
     there = source.partitions()
@@ -135,12 +113,12 @@ def passes(
             plan,
             source,
             number,
-            _batch_sizes(plan, states, number, windows),
-            is_over,
-            unread,
-            windows,
+            _batch_sizes(plan, request, number),
+            request.is_over,
+            unread=unread,
+            windows=request.windows,
             stage=stage,
-            until=until,
+            until=request.until,
             pass_number=plan.train.passes if is_held_out and not number else number,
         )
         place = _records_in_pass(at, number)
@@ -149,23 +127,21 @@ def passes(
             states,
             place=place,
             stop=_stop(plan, len(there), partitions, place),
-            only_uneven=only_uneven,
+            only_uneven=request.only_uneven,
         )
-        yield number, drop_skipped(stream, skips_in_pass(skips, number))
+        yield number, drop_skipped(stream, skips_in_pass(request.skips, number))
 
 
 def _records_in_pass(at: Positions, number: int) -> int:
     return sum(offset for name, offset in at.items() if pass_of(name) == number)
 
 
-def _batch_sizes(
-    plan: Plan, states: Sequence[Positions], number: int, windows: Windows | None
-) -> Callable[[int], int]:
+def _batch_sizes(plan: Plan, request: StreamRequest, number: int) -> Callable[[int], int]:
     """Return a worker's batch size by position. The size grows with the records of all workers."""
-    size_at = batch_sizes(plan.train, len(states))
+    size_at, windows = batch_sizes(plan.train, len(request.states)), request.windows
     if windows is None and not _may_have_counts(plan):
         return size_at
-    first = _records_in_pass(oldest(states), number)
+    first = _records_in_pass(oldest(request.states), number)
     if windows is None:  # counts split batches, so a restart first completes the interrupted one
         return lambda place: size_at(place) - (place == first) * (place % size_at(place))
     return lambda place: size_at(min(place, first) + int(max(place - first, 0) / windows.share))

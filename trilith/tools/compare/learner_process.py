@@ -46,13 +46,13 @@ from trilith.tools.compare.packed_batches import unpack
 from trilith.tools.compare.shared_batches import SharedBatches
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Mapping, Sequence
+    from collections.abc import Iterator, Mapping
 
-    from trilith.ps.stream import Positions
     from trilith.tools.compare.blocks import Blocks
     from trilith.tools.compare.learner_messages import Learn
     from trilith.tools.compare.trials import TrialOutcome, TrialProgress
     from trilith.worker.stream.preparation import Prepared
+    from trilith.worker.stream.reader import StreamRequest
 
 
 # Threads that are safe to fork with, because their library restarts them.
@@ -172,14 +172,9 @@ class _ReceivedStream:
             self._waiting.append(message)
             self._changed.notify()
 
-    def read(
-        self,
-        partitions: Sequence[str],
-        states: Sequence[Positions],
-        is_over: Callable[[], bool],
-    ) -> Iterator[Prepared | None]:
-        self._channel.send(Opened(self._number, partitions, states))
-        while not is_over():
+    def read(self, request: StreamRequest) -> Iterator[Prepared | None]:
+        self._channel.send(Opened(self._number, request.partitions, request.states))
+        while not request.is_over():
             with self._changed:
                 if not self._changed.wait_for(lambda: self._waiting, _POLL_S):
                     continue

@@ -12,6 +12,7 @@ from trilith.tools.compare.learner_messages import Batches
 from trilith.tools.compare.packed_batches import pack
 from trilith.tools.compare.shared_batches import MOST_AHEAD
 from trilith.worker.stream.batching import batches_at_once
+from trilith.worker.stream.reader import StreamRequest
 from trilith.worker.stream.shared_stream import SharedStream
 
 if TYPE_CHECKING:
@@ -73,10 +74,10 @@ class SentStream:
         assert opened is not None  # noqa: S101  # follow() has set it
         plan = self._stream.plan
         columns, served = plan.train.metrics.columns, plan.examples.features.served_columns
-        batches = self._stream.read(
-            self._clock, opened.partitions, opened.states, lambda: self._shared.is_over
+        request = StreamRequest(
+            opened.partitions, opened.states, is_over=lambda: self._shared.is_over
         )
-        for group in grouped(batches, self._at_once):
+        for group in grouped(self._stream.read(self._clock, request), self._at_once):
             packed = [None if one is None else pack(one, columns, served) for one in group]
             yield Parcel(Batches(self._number, packed))
 

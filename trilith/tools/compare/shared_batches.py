@@ -13,6 +13,7 @@ from trilith.ingest.stream.events import close_stream
 from trilith.job.opening.stream import open_stream
 from trilith.model.features.lookup import LookupBuilder
 from trilith.worker.stream.batching import batches_at_once
+from trilith.worker.stream.reader import StreamRequest
 from trilith.worker.stream.shared_stream import SharedStream
 
 if TYPE_CHECKING:
@@ -21,17 +22,12 @@ if TYPE_CHECKING:
     from trilith.base.clock import Clock
     from trilith.ingest.stream.events import EventChunk
     from trilith.job.plan import Plan
-    from trilith.ps.store.manifest import Skips
     from trilith.ps.stream import Positions
     from trilith.worker.batch_loop import OpenStream, Passes
-    from trilith.worker.stream.aligned import Windows
     from trilith.worker.stream.preparation import Prepared
 
-    # Yields the batches of all passes over the partitions, from the shards' positions, with None after each
-    # pass. The last argument returns True when no more batches are needed.
-    Read = Callable[
-        [Sequence[str], Sequence[Positions], Callable[[], bool]], Iterator[Prepared | None]
-    ]
+    # Yields the requested batches of all passes, with None after each pass.
+    Read = Callable[[StreamRequest], Iterator[Prepared | None]]
 
 # How many examples one model may be ahead of another. The examples in between stay in memory.
 MOST_AHEAD = 1 << 16
@@ -44,15 +40,9 @@ class SharedTrialStream:
     plan: Plan
     with_lookups: bool
 
-    def read(
-        self,
-        clock: Clock,
-        partitions: Sequence[str],
-        states: Sequence[Positions],
-        is_over: Callable[[], bool],
-    ) -> Iterator[Prepared | None]:
+    def read(self, clock: Clock, request: StreamRequest) -> Iterator[Prepared | None]:
         lookups = LookupBuilder(self.plan.examples.features.layout.tables)
-        for _, batches in open_stream(self.plan, clock, partitions, states, {}, is_over=is_over):
+        for _, batches in open_stream(self.plan, clock, request):
             for prepared in batches:
                 if self.with_lookups:
                     yield prepared.with_lookups(lookups.build(prepared.batch))
@@ -120,28 +110,17 @@ class SharedBatches:
         """Unregister a worker, so that the others do not wait for it."""
         self._shared.leave(follower)
 
-    def _open(
-        self,
-        follower: int,
-        partitions: Sequence[str],
-        states: Sequence[Positions],
-        skips: Skips,
-        only_uneven: bool,
-        is_over: Callable[[], bool],
-        windows: Windows | None,
-        until: Positions | None = None,
-    ) -> Passes:
-        has_begun = any(at for each in states for at in each.values())
+    def _open(self, follower: int, request: StreamRequest) -> Passes:
+        has_begun = any(at for each in request.states for at in each.values())
         with self._opening:
             if self._partitions is None:
-                self._partitions, self._states = partitions, states
-        is_shared = not (has_begun or skips or only_uneven or self._shared.has_begun(follower))
-        if is_shared and list(partitions) == list(self._partitions):
-            return self._passes(follower, is_over)
+                self._partitions, self._states = request.partitions, request.states
+        is_partial = has_begun or request.skips or request.only_uneven
+        is_shared = not (is_partial or self._shared.has_begun(follower))
+        if is_shared and list(request.partitions) == list(self._partitions):
+            return self._passes(follower, request.is_over)
         self._shared.leave(follower)
-        return open_stream(
-            self._plan, self._clock, partitions, states, skips, only_uneven, is_over, windows, until
-        )
+        return open_stream(self._plan, self._clock, request)
 
     def _passes(self, follower: int, is_over: Callable[[], bool]) -> Passes:
         batches = self._shared.follow(follower, is_over)
@@ -149,7 +128,11 @@ class SharedBatches:
             yield number, _until_end_of_pass(batches)
 
     def _prepared(self) -> Iterator[Prepared | None]:
-        yield from self._read(self._partitions or (), self._states, lambda: self._shared.is_over)
+        yield from self._read(
+            StreamRequest(
+                self._partitions or (), self._states, is_over=lambda: self._shared.is_over
+            )
+        )
 
 
 def _until_end_of_pass(batches: Iterator[Prepared | None]) -> Iterator[Prepared]:
