@@ -103,7 +103,7 @@ class ShardActor:
         )
         self._saving = ThreadPoolExecutor(1, "saving")
 
-    # Ray offers only the methods that the class itself has.
+    # ActorPort calls these by the names of the shard server's methods.
     hello = _forwarded(ShardServer.hello)
     restore = _forwarded(ShardServer.restore)
     follow = _forwarded(ShardServer.follow)

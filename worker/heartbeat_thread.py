@@ -76,7 +76,9 @@ class HeartbeatThread:
         # The status that the training thread last set.
         self._state = self._idle
         self._desired: DesiredWorkerState | None = None
-        self._received = self._begun = self._delivered = self._quiet_beats = 0
+        # How often the coordinator's instructions have changed. Pass it to wait_for_desired_state().
+        self.received = 0
+        self._begun = self._delivered = self._quiet_beats = 0
         self._is_urgent = self._closed = False
         self._failure: BaseException | None = None
         self._thread = threading.Thread(target=self._run, name="reports", daemon=True)
@@ -101,16 +103,11 @@ class HeartbeatThread:
             raise self._failure
         return self._desired
 
-    @property
-    def received(self) -> int:
-        """How often the coordinator's instructions have changed. Pass it to wait_for_desired_state()."""
-        return self._received
-
     def wait_for_desired_state(self, seen: int, timeout_s: float) -> bool:
         """Wait until the coordinator's instructions have changed over `seen` times. False on timeout."""
         with self._changed:
             return self._changed.wait_for(
-                lambda: self._received > seen or self._failure is not None, timeout_s
+                lambda: self.received > seen or self._failure is not None, timeout_s
             )
 
     def take_up(self, assignment: Assignment | None, state: WorkerState | None) -> None:
@@ -140,7 +137,7 @@ class HeartbeatThread:
         seen: The caller's last reading of `received`. The call is ignored if newer instructions have arrived.
         """
         with self._changed:
-            if seen != self._received:
+            if seen != self.received:
                 return
             before, desired = self._state, self._desired
             self._state = replace(
@@ -250,7 +247,7 @@ class HeartbeatThread:
             if not outdated and desired != known:
                 self._desired = desired
                 self._beat_s = desired.beat_s or self._beat_s
-                self._received += 1
+                self.received += 1
                 self._on_change()
                 # A checkpoint's state request does not change the phase of a finished or paused worker.
                 is_moved = known is None or desired != replace(

@@ -30,7 +30,6 @@ if TYPE_CHECKING:
     from trilith.base.clock import Clock
     from trilith.cluster.coordinator.warm_start import WarmStart
     from trilith.ps.shard.spec import ShardSpec
-    from trilith.ps.store.location import Location
     from trilith.ps.store.manifest import Manifest, ShardChain
     from trilith.ps.store.retention import PrunePlan
     from trilith.ps.store.serving_record import ServingRecord
@@ -73,11 +72,12 @@ class CheckpointStore:
         self._run_tasks = run_tasks
         self._clock = clock
         self._notify = notify
-        self._location = open_location(plan.url)
-        self._catalog = CheckpointCatalog(self._location)
+        self.location = open_location(plan.url)
+        self._catalog = CheckpointCatalog(self.location)
         self._reading = threading.RLock()
         self._resources = ExitStack()
-        self._newest: Manifest | None = None
+        # The checkpoint from which the job would resume, or None.
+        self.newest: Manifest | None = None
         self._error: str | None = None
         self._failures_in_a_row = 0
         # Whether the last commit failed. Its manifest may be the newest in the store nevertheless.
@@ -85,38 +85,25 @@ class CheckpointStore:
         # The start time of each store call in flight.
         self._waits: list[float] = []
         self._lease = StoreLease(
-            self._location,
+            self.location,
             LeaseHolder.of_this_process(job, is_replaced=is_replaced),
             clock,
             above=self._catalog.newest_cursor().generation,
             successor=successor,
             is_current=is_current,
         )
-        self._term = self._lease.first_fencing_token
+        # This coordinator's first fencing token, which lets shard servers reject older coordinators.
+        self.term = self._lease.first_fencing_token
         self._resources.callback(self._release)
 
     @property
     def url(self) -> str:
-        return self._location.url
-
-    @property
-    def location(self) -> Location:
-        return self._location
-
-    @property
-    def term(self) -> int:
-        """This coordinator's first fencing token, which lets shard servers reject older coordinators."""
-        return self._term
+        return self.location.url
 
     @property
     def generation(self) -> int:
         """The most recently issued fencing token."""
         return self._lease.fencing_token
-
-    @property
-    def maintenance(self) -> Maintenance:
-        """The background compaction and pruning."""
-        return self._maintenance
 
     def draw(self) -> int:
         """Issue a new, globally unique fencing token. Raises FencedError, StoreUnavailableError."""
@@ -136,13 +123,13 @@ class CheckpointStore:
         """Return a new Restorer, which loads shards from checkpoints. Only one thread may use it."""
         # It gets its own catalog, because a long restore may hold the lock of the shared one.
         memory_bytes = self._plan.compact_after.memory_bytes
-        catalog = CheckpointCatalog(self._location)
-        return Restorer(self._location, catalog, self._notify, memory_bytes, self._run_tasks)
+        catalog = CheckpointCatalog(self.location)
+        return Restorer(self.location, catalog, self._notify, memory_bytes, self._run_tasks)
 
     def write_start(self, start: WarmStart) -> Manifest:
         """Write a warm start's base snapshots without committing them. Raises SpecError, StoreError."""
         at = Cursor(self._catalog.newest_cursor().epoch + 1, self.generation)
-        return write_start(start, self._location, at, self._notify)
+        return write_start(start, self.location, at, self._notify)
 
     def begin(
         self,
@@ -151,9 +138,9 @@ class CheckpointStore:
         manifest: Manifest | None,
     ) -> None:
         """Prepare to write checkpoints that build on `manifest`. `chains` lists its files for each shard."""
-        self._newest = manifest
+        self.newest = manifest
         self._writer = StoreWriter(
-            self._location,
+            self.location,
             self._lease,
             specs[0].model,
             describe(specs),
@@ -163,8 +150,9 @@ class CheckpointStore:
         )
         # An adopted leader may save blocks of its earlier generation, which is at least that of its chain.
         since = [self.term, *(chain.cursor.generation for chain in chains)]
-        self._maintenance = Maintenance(
-            self._location,
+        # The background compaction and pruning.
+        self.maintenance = Maintenance(
+            self.location,
             self._writer,
             MaintenancePolicy(self._plan.keep, self._plan.compact_after),
             clock=self._clock,
@@ -173,8 +161,8 @@ class CheckpointStore:
             on_kept=self._on_kept,
             run_tasks=self._run_tasks,
         )
-        self._maintenance.start()
-        self._resources.callback(self._maintenance.close, _CLOSE_S)
+        self.maintenance.start()
+        self._resources.callback(self.maintenance.close, _CLOSE_S)
 
     @property
     def chains(self) -> tuple[ShardChain, ...]:
@@ -204,22 +192,17 @@ class CheckpointStore:
             self.is_in_doubt = True
             raise
         self._failures_in_a_row, self._error, self.is_in_doubt = 0, None, False
-        self._newest = manifest
-        self._maintenance.record(manifest)
+        self.newest = manifest
+        self.maintenance.record(manifest)
         return manifest
 
     def record_failure(self, error: str) -> None:
         self._failures_in_a_row += 1
         self._error = error
 
-    @property
-    def newest(self) -> Manifest | None:
-        """The checkpoint from which the job would resume, or None."""
-        return self._newest
-
     def latest(self) -> Manifest | None:
         """Return the newest checkpoint's manifest, updated to use any files that compaction has merged."""
-        newest = self._newest
+        newest = self.newest
         if newest is None:
             return None
         chains = self._writer.chains
@@ -241,7 +224,7 @@ class CheckpointStore:
             return self._catalog.chain_without(manifest, damaged)
 
     def resume_from(self, manifest: Manifest | None) -> None:
-        self._newest = manifest
+        self.newest = manifest
 
     @contextmanager
     def reading(self) -> Iterator[CheckpointCatalog]:
@@ -255,9 +238,9 @@ class CheckpointStore:
 
     def present(self) -> Manifest:
         """Return the newest checkpoint. Raises NoCheckpointError."""
-        if self._newest is None:
+        if self.newest is None:
             raise NoCheckpointError(f"store {self.url} has no checkpoint yet")
-        return self._newest
+        return self.newest
 
     def reshard(self, manifest: Manifest, shards: int, at: Cursor) -> tuple[ShardChain, ...]:
         """Rewrite a checkpoint for a new shard count, and return each new shard's files."""
@@ -265,19 +248,19 @@ class CheckpointStore:
 
     def prune(self, *, dry_run: bool) -> PrunePlan:
         """Delete checkpoints beyond the retention limits, synchronously. Raises StoreError, CorruptFileError."""
-        return self._maintenance.prune_now(dry_run=dry_run)
+        return self.maintenance.prune_now(dry_run=dry_run)
 
     def compaction_abandoned(self) -> AbstractContextManager[None]:
         """Cancel compaction, for an operation that replaces all base snapshots."""
-        return self._maintenance.abandoning()
+        return self.maintenance.abandoning()
 
     def maintenance_held(self) -> AbstractContextManager[None]:
         """Pause compaction and pruning. Raises StoreUnavailableError if a running task takes too long to end."""
-        return self._maintenance.paused()
+        return self.maintenance.paused()
 
     def status(self) -> StoreStatus:
         """Return the store's status without blocking."""
-        newest, stored, silence = self._newest, self._maintenance.stored, self._silence()
+        newest, stored, silence = self.newest, self.maintenance.stored, self._silence()
         return StoreStatus(
             url=self.url,
             state="failing" if self._failures_in_a_row > 1 or silence else "ok",
@@ -285,8 +268,8 @@ class CheckpointStore:
             committed_us=None if newest is None else newest.created_us,
             checkpoints=stored.checkpoints,
             stored_bytes=stored.bytes,
-            compacting=self._maintenance.compacting,
-            last_error=silence or self._error or self._maintenance.error,
+            compacting=self.maintenance.compacting,
+            last_error=silence or self._error or self.maintenance.error,
         )
 
     def _silence(self) -> str | None:
@@ -302,15 +285,15 @@ class CheckpointStore:
 
     def serving(self) -> ServingRecord:
         """Read the record of the models that the job serves. Raises StoreError."""
-        return read_serving_record(self._location)
+        return read_serving_record(self.location)
 
     def keep_serving(self, record: ServingRecord) -> None:
         """Write the record of the served models. Raises FencedError, StoreUnavailableError."""
         self._lease.check()
-        write_serving_record(self._location, record)
+        write_serving_record(self.location, record)
 
     def keep_definition(self, definition: Definition) -> None:
-        write_definition(self._location, definition)
+        write_definition(self.location, definition)
 
     def close(self) -> None:
         """Release the store. Idempotent."""

@@ -85,8 +85,10 @@ class Checkpoints:
         self._sealing = threading.Lock()
         self._rows: dict[int, Mapping[str, int]] = {}
         self._last_errors: dict[int, str] = {}
-        self._state_request = 0
-        self._is_cutting = False
+        # A counter that is incremented to ask the workers to report their state for a checkpoint.
+        self.state_request = 0
+        # Whether workers must pause between two batches.
+        self.is_cutting = False
         # The number of seals so far, and the monotonic time of the last one.
         self.seals = 0
         self.sealed_s = job.clock.monotonic_s()
@@ -206,8 +208,8 @@ class Checkpoints:
             _SEAL_S,
         )
         now_us = job.clock.now_us()
-        self._state_request += 1
-        self._is_cutting = True
+        self.state_request += 1
+        self.is_cutting = True
         job.fleet.nudge()
         try:
             for _ in range(_STOP_LOOKS):
@@ -223,7 +225,7 @@ class Checkpoints:
             )
             return True, job.members.merged()
         finally:
-            self._is_cutting = False
+            self.is_cutting = False
             job.fleet.nudge()
 
     def _have_stopped(self) -> bool:
@@ -233,7 +235,7 @@ class Checkpoints:
             process, heartbeat = job.fleet.worker_process(worker), job.members.worker(worker)
             if process is not None and (
                 heartbeat is None
-                or (heartbeat.process, heartbeat.responded) != (process, self._state_request)
+                or (heartbeat.process, heartbeat.responded) != (process, self.state_request)
             ):
                 return False
         return True
@@ -345,16 +347,6 @@ class Checkpoints:
             self._job.notify(f"shard {shard} was not saved: {error}")
         self._last_errors[shard] = fault
 
-    @property
-    def is_cutting(self) -> bool:
-        """Whether workers must pause between two batches."""
-        return self._is_cutting
-
-    @property
-    def state_request(self) -> int:
-        """A counter that is incremented to ask the workers to report their state for a checkpoint."""
-        return self._state_request
-
     def _wait_counted(self, heads: Mapping[int, Block]) -> None:
         job = self._job
         live, owned = job.ownership.live(), job.ownership.owned()
@@ -377,7 +369,7 @@ class Checkpoints:
         # In a large job, a request would cost an extra heartbeat from every worker. The regular ones come as soon.
         between_s = beat_s(job.fleet.workers) if is_slowed(job.fleet.workers) else 0.0
         if not job.members.wait_counted(awaited, 2 * between_s):
-            self._state_request += 1
+            self.state_request += 1
             job.members.wait_counted(awaited, _COUNTED_S + between_s)
 
 

@@ -32,20 +32,16 @@ class EpochSequence:
 
     def __init__(self, newest: int = 0) -> None:
         self._changing = threading.Lock()
-        self._newest = newest
-
-    @property
-    def newest(self) -> int:
-        return self._newest
+        self.newest = newest
 
     def next(self) -> int:
         with self._changing:
-            self._newest += 1
-            return self._newest
+            self.newest += 1
+            return self.newest
 
     def record(self, epoch: int) -> None:
         with self._changing:
-            self._newest = max(self._newest, epoch)
+            self.newest = max(self.newest, epoch)
 
 
 class Barrier:

@@ -107,13 +107,9 @@ class Operations:
         self._changing = threading.Lock()
         self._in_flight: list[RunningOperation] = []
         self._holder: RunningOperation | None = None
-        self._state: str | None = None
+        # The job state to report while an operation holds the lock, or None.
+        self.state: str | None = None
         self._is_stopping = False
-
-    @property
-    def state(self) -> str | None:
-        """The job state to report while an operation holds the lock, or None."""
-        return self._state
 
     def listed(self) -> tuple[Operation, ...]:
         with self._changing:
@@ -170,12 +166,12 @@ class Operations:
             if self._clock.monotonic_s() >= by_s:
                 raise _rejected(holder, one.name)
             one.waits_for(f"{_called(holder)} to end")
-        self._holder, self._state = one, state
+        self._holder, self.state = one, state
         try:
             one.goes_on()
             yield
         finally:
-            self._holder = self._state = None
+            self._holder = self.state = None
             self.turn.release()
 
     def cancel(self, name: str | None = None) -> Operation:

@@ -26,16 +26,12 @@ class NoStore:
 
     def __init__(self) -> None:
         self._drawing = threading.Lock()
-        self._generation = 1
-
-    @property
-    def generation(self) -> int:
-        return self._generation
+        self.generation = 1
 
     def draw(self) -> int:
         with self._drawing:
-            self._generation += 1
-            return self._generation
+            self.generation += 1
+            return self.generation
 
     def check(self) -> None:
         """Do nothing, because no other coordinator can take over."""

@@ -58,13 +58,9 @@ class BlockLog:
         self._max_blocks = max_blocks
         self._changed = threading.Condition()
         self._blocks: deque[tuple[Block, int]] = deque()  # each with its size
-        self._bytes = 0
+        # The approximate memory use of the model updates in the log, in bytes.
+        self.size_bytes = 0
         self._closed = False
-
-    @property
-    def size_bytes(self) -> int:
-        """The approximate memory use of the model updates in the log, in bytes."""
-        return self._bytes
 
     def append(self, block: Block) -> None:
         """Append an incremental model update, and wake the waiting readers.
@@ -91,14 +87,14 @@ class BlockLog:
                     if block.generation == newest.generation:
                         raise BlockGapError(block.shard, newest.epoch + 1, block.follows.epoch + 1)
                     self._blocks.clear()
-                    self._bytes = 0
+                    self.size_bytes = 0
             size = block_bytes(block)
             self._blocks.append((block, size))
-            self._bytes += size
+            self.size_bytes += size
             while len(self._blocks) > 1 and (
-                self._bytes > self._max_bytes or len(self._blocks) > self._max_blocks
+                self.size_bytes > self._max_bytes or len(self._blocks) > self._max_blocks
             ):
-                self._bytes -= self._blocks.popleft()[1]
+                self.size_bytes -= self._blocks.popleft()[1]
             self._changed.notify_all()
 
     def read(self, after: Cursor, limit: int = 64) -> list[Block]:

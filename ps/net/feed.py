@@ -86,14 +86,10 @@ class LeaderFeed:
         self._on_moved: Callable[[], None] = _nobody
         self._paused = paused
         self._closed = False
-        self._routing_table = routing_table
+        self.routing_table = routing_table
         self._shards = [
             self._follow(shard, leader, None) for shard, leader in enumerate(routing_table.leaders)
         ]
-
-    @property
-    def routing_table(self) -> RoutingTable:
-        return self._routing_table
 
     def on_new_block(self, callback: Callable[[], None]) -> None:
         """Set a callback, such as Follower.wake, that a feed thread calls for every new block."""
@@ -106,14 +102,14 @@ class LeaderFeed:
     def turn_to(self, routing_table: RoutingTable) -> None:
         """Switch to a routing table if it is newer. Raises SpecError if its number of shards differs."""
         with self._changing:
-            if self._closed or routing_table.version <= self._routing_table.version:
+            if self._closed or routing_table.version <= self.routing_table.version:
                 return
-            if routing_table.shards != self._routing_table.shards:
+            if routing_table.shards != self.routing_table.shards:
                 raise SpecError(
-                    f"a feed of model updates for {self._routing_table.shards} shard(s) cannot switch "
+                    f"a feed of model updates for {self.routing_table.shards} shard(s) cannot switch "
                     f"to {routing_table.shards} shard(s); create a new feed"
                 )
-            self._routing_table = routing_table
+            self.routing_table = routing_table
             for shard, leader in enumerate(routing_table.leaders):
                 old = self._shards[shard]
                 if leader != old.leader:
@@ -215,7 +211,7 @@ class LeaderFeed:
             followed.watch.join(timeout_s)
 
     def _follow(self, shard: int, leader: Leader | None, before: _Followed | None) -> _Followed:
-        shards = self._routing_table.shards
+        shards = self.routing_table.shards
         reached = None if leader is None else self._connect(leader, shards)
         source = FallbackSource(shard, shards, reached, self._store, self._counts, self._selection)
         watch = BlockPrefetcher(

@@ -52,13 +52,9 @@ class BlockPrefetcher:
         self._end: Cursor | None = None  # the cursor for the next fetch
         self._fetched: list[Block] = []
         self._no_way_on: PsError | None = None
-        self._fault: str | None = None
+        # The current error in fetching model updates, or None if fetching works.
+        self.fault: str | None = None
         self._thread = threading.Thread(target=self._run, name=f"watch-{shard}", daemon=True)
-
-    @property
-    def fault(self) -> str | None:
-        """The current error in fetching model updates, or None if fetching works."""
-        return self._fault
 
     def start(self, after: Cursor | None) -> None:
         """Start prefetching the updates after model version `after`, which is None if not yet known."""
@@ -114,7 +110,7 @@ class BlockPrefetcher:
             try:
                 blocks = self._read(after, self._wait_s)
             except (BlockGapError, ForeignBlockError) as error:
-                failures, self._fault = 0, None
+                failures, self.fault = 0, None
                 news = self._record(after, [], error)
             except NotLeadingError as error:
                 failures += 1
@@ -129,7 +125,7 @@ class BlockPrefetcher:
                 self._record_fault(error, failures)
                 self._pause(_DELAYS.after(failures))
             else:
-                failures, self._fault = 0, None
+                failures, self.fault = 0, None
                 news = self._record(after, blocks, None)
                 if not blocks:
                     self._pause(_BREATH_S)
@@ -155,7 +151,7 @@ class BlockPrefetcher:
             logger.error("failed to poll a shard for new blocks", exc_info=error)
         elif failures == 1:
             logger.info("%s", fault)
-        self._fault = fault
+        self.fault = fault
 
     def _pause(self, seconds: float) -> None:
         with self._changed:

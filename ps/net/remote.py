@@ -82,7 +82,8 @@ class RemoteShard(ShardHandle):
         self._requested = TargetShard(shard, shards, generation)
         self._clock = clock
         self._deadline_s = deadline_s
-        self._unavailable = False
+        # Whether a call has failed to reach the shard, with no successful call since.
+        self.is_unavailable = False
         self._token, self._tls, self._metadata = token.encode(), tls, credentials(token)
         self._channel = open_channel(address, tls, connection.CLIENT_OPTIONS)
         unary, streamed = self._channel.unary_unary, self._channel.unary_stream
@@ -96,11 +97,6 @@ class RemoteShard(ShardHandle):
         # Pulls without dense variables have their own stream, so that they do not wait for pushes.
         self._streams: dict[str, RequestStream] = {}
         self._closed = self._is_holding = False
-
-    @property
-    def is_unavailable(self) -> bool:
-        """Whether a call has failed to reach the shard, with no successful call since."""
-        return self._unavailable
 
     def begin_pull(self, fids: Mapping[str, U64], *, dense: bool) -> PendingRequest[Pulled]:
         """Start fetching embeddings without waiting for them. Any number of fetches may be in flight."""
@@ -268,8 +264,8 @@ class RemoteShard(ShardHandle):
         return self._gone(f"{code.name.lower()}: {call.details()}")
 
     def _responded(self) -> None:
-        self._unavailable = False
+        self.is_unavailable = False
 
     def _gone(self, why: str) -> ShardUnavailableError:
-        self._unavailable = True
+        self.is_unavailable = True
         return ShardUnavailableError(self._where, why)

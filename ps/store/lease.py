@@ -294,16 +294,12 @@ class StoreLease(Lease):
             takeover=takeover,
             is_current=is_current,
         )
-        self._first_fencing_token = self._newest.fencing_token
+        # The token at which this process acquired the lease. None of its files has a lower token.
+        self.first_fencing_token = self._newest.fencing_token
 
     @property
     def fencing_token(self) -> int:
         return self._newest.fencing_token
-
-    @property
-    def first_fencing_token(self) -> int:
-        """The token at which this process acquired the lease. None of its files has a lower token."""
-        return self._first_fencing_token
 
     def advance(self) -> int:
         """Take and return the next fencing token for writes. Raises FencedError or StoreUnavailableError."""

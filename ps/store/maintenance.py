@@ -49,7 +49,8 @@ class StoreUsage:
     def __init__(self) -> None:
         self._changing = threading.Lock()
         self._checkpoints: set[Cursor] = set()
-        self._bytes = 0
+        # The approximate size of the store's files. New manifests are included only after count() runs.
+        self.bytes = 0
         # Checkpoints added since the last count began. Its listing may or may not include them.
         self._since: dict[Cursor, int] = {}
         # Bytes of blocks that the last count found before their checkpoint was added.
@@ -59,17 +60,12 @@ class StoreUsage:
     def checkpoints(self) -> int:
         return len(self._checkpoints)
 
-    @property
-    def bytes(self) -> int:
-        """The approximate size of the store's files. New manifests are included only after count() runs."""
-        return self._bytes
-
     def add(self, at: Cursor, size: int) -> None:
         """Record a new checkpoint whose incremental files total `size` bytes."""
         with self._changing:
             if at not in self._checkpoints:
                 self._checkpoints.add(at)
-                self._bytes += max(size - self._early.pop(at, 0), 0)
+                self.bytes += max(size - self._early.pop(at, 0), 0)
             self._since[at] = size
 
     def count(self, location: Location) -> Counter[str]:
@@ -91,7 +87,7 @@ class StoreUsage:
             # A checkpoint's blocks appear before its manifest.
             lacking = sum(max(size - listed[at], 0) for at, size in late.items())
             self._early = {at: size for at, size in listed.items() if at not in self._checkpoints}
-            self._bytes = sum(info.size for info in files) + lacking
+            self.bytes = sum(info.size for info in files) + lacking
         return Counter({info.name: info.size for info in files})
 
 

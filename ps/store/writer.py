@@ -65,7 +65,8 @@ class StoreWriter:
         self._lease = lease
         self._model = model
         self._description = description
-        self._chains = tuple(chains)
+        # The checkpoint files from which each shard would currently be restored.
+        self.chains = tuple(chains)
         self._changing = threading.Lock()
         self._clock = clock
         self._last = restored
@@ -73,11 +74,6 @@ class StoreWriter:
     def check(self) -> None:
         """Raise FencedError if another writer has since taken over the checkpoint store's lock."""
         self._lease.check()
-
-    @property
-    def chains(self) -> tuple[ShardChain, ...]:
-        """The checkpoint files from which each shard would currently be restored."""
-        return self._chains
 
     def commit(self, written: WrittenEpoch) -> Manifest:
         """Create a checkpoint from the change files that the shards have written. Safe to retry.
@@ -95,43 +91,43 @@ class StoreWriter:
             self._lease.check()  # 2
             manifest = self._manifest_of(chains, written)
             self._location.write(manifest_name(manifest.at), [encode_manifest(manifest)])  # 3
-            self._chains = chains
+            self.chains = chains
             self._last = manifest
             return manifest
 
     def adopt_bases(self, bases: Mapping[int, Cursor]) -> None:
         """Make future checkpoints build on these newly written base snapshots."""
         with self._changing:
-            self._chains = tuple(
+            self.chains = tuple(
                 _from_base(chain, bases[chain.shard]) if chain.shard in bases else chain
-                for chain in self._chains
+                for chain in self.chains
             )
 
     def adopt_merged(self, before: ShardChain, blocks: tuple[Cursor, ...]) -> None:
         """Make future checkpoints list `blocks` in place of those of `before`, if they still continue it."""
         with self._changing:
-            self._chains = tuple(
+            self.chains = tuple(
                 replace(chain, blocks=blocks + added)
                 if chain.shard == before.shard
                 and (added := blocks_added(before, chain)) is not None
                 else chain
-                for chain in self._chains
+                for chain in self.chains
             )
 
     def replace_chains(self, chains: Sequence[ShardChain]) -> None:
         """Set the files that future checkpoints build on, after a restore, rollback or resharding."""
         with self._changing:
-            self._chains = tuple(chains)
+            self.chains = tuple(chains)
 
     def _extended(self, blocks: Mapping[int, Block]) -> tuple[ShardChain, ...]:
-        unknown = blocks.keys() - {chain.shard for chain in self._chains}
+        unknown = blocks.keys() - {chain.shard for chain in self.chains}
         if unknown:
             raise StoreError(
                 f"cannot commit a checkpoint: shards {sorted(unknown)} wrote changes, but the store has "
-                f"only {len(self._chains)} shards"
+                f"only {len(self.chains)} shards"
             )
         extended = []
-        for chain in self._chains:
+        for chain in self.chains:
             block = blocks.get(chain.shard)
             if block is None:
                 extended.append(chain)

@@ -130,7 +130,8 @@ class Upstream:
         # The receipts of the calls of request_soon() that are not settled yet.
         self._unsettled: dict[Any, str | None] = {}
         self._lock = threading.Lock()
-        self._is_serving = False
+        # Whether the server was connected and SERVING at the last health update.
+        self.is_connected = False
         self._has_failed = False
         self._benched_until_s: float | None = None
         self._in_flight = 0
@@ -138,11 +139,6 @@ class Upstream:
         self._closed = False
         self._closing = threading.Event()
         threading.Thread(target=self._watch, name=f"health {target}", daemon=True).start()
-
-    @property
-    def is_connected(self) -> bool:
-        """Whether the server was connected and SERVING at the last health update."""
-        return self._is_serving
 
     def is_good(self) -> bool:
         """Return whether a request would probably succeed. An untried server counts as good."""
@@ -242,7 +238,7 @@ class Upstream:
 
     def bench(self) -> None:
         """Avoid this server for a second, or until its next successful health check if it is not serving."""
-        self._has_failed |= not self._is_serving
+        self._has_failed |= not self.is_connected
         self._benched_until_s = self._clock.monotonic_s() + _BENCHED_S
 
     def retire(self) -> None:
@@ -299,7 +295,7 @@ class Upstream:
             self._closing.wait(_WATCH_AGAIN_S)
 
     def _record(self, *, serving: bool) -> None:
-        self._is_serving = serving
+        self.is_connected = serving
         self._has_failed = not serving
         if serving:
             self._benched_until_s = None

@@ -39,13 +39,9 @@ class Changeover:
         self._load = load
         self._take_over = take_over
         self._cancelled = threading.Event()
-        self._fault: str | None = None
+        # The error of the last failed attempt, or None if no attempt has failed.
+        self.fault: str | None = None
         self._thread = threading.Thread(target=self._run, name="changeover", daemon=True)
-
-    @property
-    def fault(self) -> str | None:
-        """The error of the last failed attempt, or None if no attempt has failed."""
-        return self._fault
 
     def start(self) -> None:
         self._thread.start()
@@ -75,7 +71,7 @@ class Changeover:
     def _record(self, error: Exception) -> None:
         if self._cancelled.is_set():
             return
-        is_first, self._fault = self._fault is None, f"{type(error).__name__}: {error}"
+        is_first, self.fault = self.fault is None, f"{type(error).__name__}: {error}"
         feed = self.feed
         what = "the held checkpoint" if feed is None else f"{feed.routing_table.shards} shard(s)"
         if not isinstance(error, PsError):

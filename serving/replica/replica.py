@@ -109,7 +109,7 @@ class Replica:
         self._prepare = prepare
         self._window = StalenessWindow(4_096)
         self._applying = threading.Lock()
-        self._applied = 0
+        self.blocks_applied = 0
         self._ignored = self._loading_rows = 0
         self.synced = SyncTotals()
         self._ready = threading.Event()
@@ -208,7 +208,7 @@ class Replica:
             staleness_s=self.staleness_s(),
             staleness=self._window.summary(),
             rows=loading + sum(tables.rows() for tables in published.shards.tables()),
-            blocks_applied=self._applied,
+            blocks_applied=self.blocks_applied,
             blocks_ignored=self._ignored,
         )
 
@@ -229,7 +229,7 @@ class Replica:
                 self._ignored += 1
                 return False
             became_ready = self._publish(changed(shards))
-            self._applied += 1
+            self.blocks_applied += 1
             if not block.base:
                 self.synced = self.synced.plus(block)
             if block.ingest_us is not None and not block.base:
@@ -238,10 +238,6 @@ class Replica:
         for callback in became_ready:
             callback()
         return True
-
-    @property
-    def blocks_applied(self) -> int:
-        return self._applied
 
     def apply_base(self, shard: int, pieces: Iterable[Block]) -> bool:
         """Load a shard's base snapshot from its pieces, and then serve it. Returns and raises like apply()."""

@@ -69,13 +69,9 @@ class LeaderReplication:
         self._stopped = False
         self._routing_table: RoutingTable | None = None
         self._feed: LeaderFeed | None = None
-        self._follower: Follower | None = None
+        # The object that applies model updates, or None while no leaders are followed.
+        self.follower: Follower | None = None
         self._change: Changeover | None = None
-
-    @property
-    def follower(self) -> Follower | None:
-        """The object that applies model updates, or None while no leaders are followed."""
-        return self._follower
 
     @property
     def fault(self) -> str | None:
@@ -119,7 +115,7 @@ class LeaderReplication:
         """Stop replication permanently. The replica remains readable."""
         with self._changing:
             self._stopped = True
-            change, feed, follower = self._change, self._feed, self._follower
+            change, feed, follower = self._change, self._feed, self.follower
             self._change = None
         if change is not None:
             change.cancel()
@@ -156,7 +152,7 @@ class LeaderReplication:
             self._change.start()
         elif self._feed is None:
             self._feed = self._new_feed(routing_table)
-            self._follower = self._follow(self._feed)
+            self.follower = self._follow(self._feed)
         else:
             self._feed.turn_to(routing_table)
 
@@ -198,7 +194,7 @@ class LeaderReplication:
         with self._changing:
             if self._stopped or self._change is not change:
                 return
-            feed, follower = self._feed, self._follower
+            feed, follower = self._feed, self.follower
             if feed is not None:
                 feed.close()  # 1
             self._feed = None
@@ -208,10 +204,10 @@ class LeaderReplication:
                     "the old shards"
                 )
             self._replica.switch(shards)  # 2
-            self._follower = None
+            self.follower = None
             if not all(shards.shards):
                 return
             self._feed, self._change, self._replica.held_at = change.feed, None, self._held_at
             if change.feed is not None:
-                self._follower = self._follow(change.feed)  # 3
+                self.follower = self._follow(change.feed)  # 3
         logger.info("now serving from %d shard(s)", self._replica.shards)

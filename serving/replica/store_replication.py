@@ -38,15 +38,11 @@ class StoreReplication:
         self._poll_s = poll_s
         self._follower = Follower(replica, _StoreFeed(replica, stored))
         self._stopped = threading.Event()
-        self._fault: str | None = None
+        # The error of the last attempt, or None if it succeeded.
+        self.fault: str | None = None
         # Whether publishing is on, and otherwise the checkpoint to serve. Another thread replaces the pair.
         self._wanted: tuple[bool, Cursor | None] = True, None
         self._thread = threading.Thread(target=self._run, name="store-follower", daemon=True)
-
-    @property
-    def fault(self) -> str | None:
-        """The error of the last attempt, or None if it succeeded."""
-        return self._fault
 
     def start(self) -> None:
         """Start the replication thread, which catches up immediately."""
@@ -97,10 +93,10 @@ class StoreReplication:
                 failures += 1
                 if not isinstance(error, PsError):
                     logger.exception("cannot update a model from its store; will retry")
-                self._fault = str(error) if isinstance(error, PsError) else repr(error)
+                self.fault = str(error) if isinstance(error, PsError) else repr(error)
                 self._stopped.wait(_DELAYS.after(failures))
             else:
-                failures, self._fault = 0, None
+                failures, self.fault = 0, None
                 self._stopped.wait(self._poll_s)
 
 

@@ -22,7 +22,8 @@ class SeasonalBaseline:
     """
 
     def __init__(self, width: int) -> None:
-        self._recent: F64 = np.full((_RECENT, width), np.nan)
+        # The latest windows, newest first, as float64[12, width].
+        self.recent: F64 = np.full((_RECENT, width), np.nan)
         self._hours: F64 = np.full((HOURS, _DAYS, width), np.nan)
         # Per hour: the day of its newest value, and the number of windows averaged in it.
         self._newest: F64 = np.full((HOURS, 2), -1.0)
@@ -40,16 +41,11 @@ class SeasonalBaseline:
             self._usual[1:] = median(self._hours[hours_near(at_us)].transpose(1, 0, 2))
         return self._usual
 
-    @property
-    def recent(self) -> F64:
-        """The latest windows, newest first, as float64[12, width]."""
-        return self._recent
-
     def learn(self, begin_us: int, row: F64) -> None:
         """Add a window's metrics, float64[width]."""
-        self._recent = np.roll(self._recent, 1, axis=0)
-        self._recent[0] = row
-        self._usual[0] = median(self._recent)
+        self.recent = np.roll(self.recent, 1, axis=0)
+        self.recent[0] = row
+        self._usual[0] = median(self.recent)
         day, hour = divmod(begin_us // HOUR_US, HOURS)
         if self._newest[hour, 0] != day:
             self._hours[hour] = np.roll(self._hours[hour], 1, axis=0)
@@ -66,10 +62,10 @@ class SeasonalBaseline:
 
     def load(self, state: Mapping[str, Any], saved: Bool | None = None) -> None:
         """Restore a result of to_dict(). See unpack() for `saved`. Raises KeyError or ValueError if invalid."""
-        self._recent = unpack(state["recent"], self._recent, saved)
+        self.recent = unpack(state["recent"], self.recent, saved)
         self._hours = unpack(state["hours"], self._hours, saved)
         self._newest = unpack(state["newest"], self._newest)
-        self._usual[0] = median(self._recent)
+        self._usual[0] = median(self.recent)
         self._hour = -1
 
 

@@ -140,7 +140,7 @@ class LocalFleet:
         self._changed = threading.Condition()
         self._instances: list[tuple[LocalInstance, ...]] = []
         self._servers: dict[str, ShardServer] = {}
-        self._replica_count = replicas
+        self.replicas = replicas
         self._workers: list[LocalWorker] = []
         self._replicas: list[ReplicaProcess] = []
         self.impressions: AppendRecords | None = None
@@ -187,10 +187,6 @@ class LocalFleet:
     @property
     def workers(self) -> int:
         return self._plan.train.workers
-
-    @property
-    def replicas(self) -> int:
-        return self._replica_count
 
     @property
     def shared_cpus(self) -> int:
@@ -246,7 +242,7 @@ class LocalFleet:
 
         plan = coordinator.plan
         access = DataAccess.draw(self._clock, encrypt=False) if plan.serve.parts > 1 else None
-        for number in range(self._replica_count):
+        for number in range(self.replicas):
             replica = make_replica(
                 plan,
                 number,

@@ -64,15 +64,11 @@ class ActorInstance:
 
     def __init__(self, member: WatchedActor, rows_bytes: Mapping[int, int | None]) -> None:
         self.member = member
-        self._port = ActorPort(member.name, lambda: member.handle, rows_bytes)
+        self.port = ActorPort(member.name, lambda: member.handle, rows_bytes)
 
     @property
     def name(self) -> str:
         return self.member.name
-
-    @property
-    def port(self) -> ActorPort:
-        return self._port
 
     @property
     def process(self) -> str | None:

@@ -61,7 +61,9 @@ class LogFeed:
         self._changed = changed
         self._next = begin.offset
         self._received: list[Received] = []
-        self._is_at_end = self._is_away = False
+        self._is_at_end = False
+        # Whether the service was unreachable at the last attempt.
+        self.is_away = False
         self._closed = threading.Event()
         self._call: Any = None
         self.failure: str | None = None
@@ -74,11 +76,6 @@ class LogFeed:
         return bool(self._received) or self.failure is not None
 
     @property
-    def is_away(self) -> bool:
-        """Whether the service was unreachable at the last attempt."""
-        return self._is_away
-
-    @property
     def is_at_end(self) -> bool:
         """Whether take() has returned every record that the service currently has."""
         return self._is_at_end and not self._received
@@ -86,7 +83,7 @@ class LogFeed:
     @property
     def has_responded(self) -> bool:
         """Whether the service has confirmed that the reader is at the end of the log, and is still reachable."""
-        return self._is_at_end and not self._is_away
+        return self._is_at_end and not self.is_away
 
     def take(self, timeout_s: float, *, awaits_service: bool = False) -> list[Received]:
         """Return the next records, or an empty list if there are none or the service is down or slow.
@@ -95,7 +92,7 @@ class LogFeed:
         """
         with self._changed:
             self._changed.wait_for(
-                lambda: self.has_news or self._is_at_end or (self._is_away and not awaits_service),
+                lambda: self.has_news or self._is_at_end or (self.is_away and not awaits_service),
                 timeout_s,
             )
             found, self._received = self._received, []
@@ -148,8 +145,8 @@ class LogFeed:
             with pa.ipc.open_stream(response.arrow) as stream:
                 records = stream.read_next_batch()
         with self._changed:
-            if self._is_away:
-                self._is_away = False
+            if self.is_away:
+                self.is_away = False
                 logger.warning("reading of stream %s has resumed", self._begin.stream)
             self._is_at_end = records is None and not response.lost
             if not self._is_at_end:
@@ -162,8 +159,8 @@ class LogFeed:
 
     def _record_away(self, why: str) -> None:
         with self._changed:
-            if not self._is_away:
-                self._is_away = True
+            if not self.is_away:
+                self.is_away = True
                 logger.warning(
                     "cannot read stream %s: %s; retrying",
                     self._begin.stream,

@@ -59,7 +59,7 @@ class ServedLogSource:
         self._address = address
         self._stream = stream
         self._columns = tuple(columns or ())
-        self._follow = follow
+        self.is_live = follow
         self._begin = begin
         self._skip_lost = skip_lost
         self._away_s = away_s
@@ -71,13 +71,9 @@ class ServedLogSource:
         self._feeds: set[LogFeed] = set()
         self._find(away_s)
 
-    @property
-    def is_live(self) -> bool:
-        return self._follow
-
     def partitions(self) -> Sequence[str]:
         """Return one partition per log of the stream, or the known partitions if the service is down."""
-        if self._follow:
+        if self.is_live:
             try:
                 self._find(0.0)
             except SourceError as error:
@@ -122,7 +118,7 @@ class ServedLogSource:
                 return
 
     def read(self, partition: str, begin: int) -> Iterator[EventChunk]:
-        return self._reading(partition, begin, follow=self._follow)
+        return self._reading(partition, begin, follow=self.is_live)
 
     def wait(self, timeout_s: float) -> None:
         with self._changed:

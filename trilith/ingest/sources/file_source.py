@@ -57,7 +57,8 @@ class FileSource:
         """Create the source. `find_again` lists the files again after a rename, or is None if none occur."""
         self._sorts = reader if isinstance(reader, SortsFiles) else None
         self.reader: Reader = self._sorts or PartReader(reader)
-        self._all = files
+        # The files found by the last scan, which may be none.
+        self.files = files
         self._find_again = find_again
         # Partition names that are in use, and names assigned here, which a caller may still use.
         self._known: frozenset[str] = frozenset()
@@ -73,11 +74,6 @@ class FileSource:
         self._cut_short: set[str] = set()
         # Held while files are matched to partitions, so that an older scan cannot overwrite a newer one.
         self._naming = threading.RLock()
-
-    @property
-    def files(self) -> Sequence[DataFile]:
-        """The files found by the last scan, which may be none."""
-        return self._all
 
     def partitions(self) -> Sequence[str]:
         with self._naming:
@@ -200,13 +196,13 @@ class FileSource:
     def _rescan(self) -> None:
         """List the files again to locate renamed ones. New files are ignored until the next run."""
         with self._naming:
-            before, self._all = self._files or {}, self._listed()
+            before, self.files = self._files or {}, self._listed()
             named, _ = self._recognised([*before])
             self._files = {name: named.get(name, file) for name, file in before.items()}
 
     def _listed(self) -> Sequence[DataFile]:
         if self._find_again is None:
-            return [file for file in self._all if file.filesystem.isfile(file.path)]
+            return [file for file in self.files if file.filesystem.isfile(file.path)]
         try:
             return self._find_again()
         except SourceError:  # no file is left
@@ -217,7 +213,7 @@ class FileSource:
         for _ in range(_MOST_LOOKS):
             looks, notes = [], []
             try:
-                for file in self._all:
+                for file in self.files:
                     head = head_of(file)
                     if _may_be_empty(head):
                         if self._is_empty(file):
@@ -229,7 +225,7 @@ class FileSource:
                     looks.append(partitions.look(file, head))
                 named, more = name_partitions(looks, partitions)
             except MovedError:
-                self._all = self._listed()
+                self.files = self._listed()
                 continue
             return named, notes + more
         note = "files are being renamed or deleted faster than they can be identified; restart the job later"

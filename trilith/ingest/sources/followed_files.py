@@ -61,7 +61,7 @@ class FollowedFiles(FileSource):
         self._listed_until_s = -math.inf
         # The paths of remote files that need not be opened again to be identified.
         self._unchanged: frozenset[str] = frozenset()
-        self._all = self._listed()
+        self.files = self._listed()
         self._bookmarks: dict[str, Bookmarks] = {}
         self._stamp: dict[str, _Stamp] = {}
 
@@ -111,10 +111,10 @@ class FollowedFiles(FileSource):
         try:
             return self._find()
         except ListingError as error:
-            if not self._all:
+            if not self.files:
                 raise
             logger.warning("%s; continuing to read the known files", error)
-            return self._all
+            return self.files
         except SourceError:  # no file exists at the moment
             return ()
 
@@ -125,12 +125,12 @@ class FollowedFiles(FileSource):
             for name, file in (self._files or {}).items()
             if file.path in self._unchanged and name in known
         }
-        every, paths = self._all, {file.path for file in kept.values()}
-        self._all = [file for file in every if file.path not in paths]
+        every, paths = self.files, {file.path for file in kept.values()}
+        self.files = [file for file in every if file.path not in paths]
         try:
             named, notes = super()._recognised(known)
         finally:
-            self._all = every
+            self.files = every
         return {**named, **kept}, notes
 
     def _is_empty(self, file: DataFile) -> bool:
@@ -159,7 +159,7 @@ class FollowedFiles(FileSource):
             )
             before, self._stamp = self._stamp, stamp
             if not is_same:
-                self._all = files
+                self.files = files
                 self._unchanged = frozenset(
                     file.path
                     for file in files

@@ -86,7 +86,7 @@ class LogSource:
         self._view = LogView(
             None if columns is None else tuple(columns), skip_lost, chunk_rows, is_timed
         )
-        self._follow = follow
+        self.is_live = follow
         self._begin = begin
         self._pause = pause
         # By log identity: the reader, the partition name, and the last reading thread with its offset.
@@ -102,13 +102,9 @@ class LogSource:
         if not self._logs:
             raise SourceError(path.name, 0, f"{path} holds no log; check the path")
 
-    @property
-    def is_live(self) -> bool:
-        return self._follow
-
     def partitions(self) -> Sequence[str]:
         """Return one partition per log. A followed folder may gain more logs."""
-        if self._follow:
+        if self.is_live:
             self._find()
         return self._names.in_order()
 
@@ -157,7 +153,7 @@ class LogSource:
                 return
 
     def read(self, partition: str, begin: int) -> Iterator[EventChunk]:
-        return self._reading(partition, begin, follow=self._follow)
+        return self._reading(partition, begin, follow=self.is_live)
 
     def wait(self, timeout_s: float) -> None:
         """Wait for records in the logs that this thread reads, or in any log if it reads none."""

@@ -77,9 +77,8 @@ def open_stream(
         if plan.examples.features.computed:
             prepared = watched(prepared, plan.examples.features)
         if _may_have_counts(plan):
-            prepared = _counting(plan, clock, request.skips, request.partitions).applied_to(
-                prepared
-            )
+            counting = _counting(plan, clock, request.skips, request.partitions)
+            prepared = counting.applied_to(prepared)
         if plan.train.replay is not None:
             earlier = partial(_examples, plan, clock, request.skips)
             prepared = with_replays(prepared, plan.train.replay, earlier)
