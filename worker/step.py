@@ -127,8 +127,13 @@ class TrainingStep:
         # An empty batch has the same result either way.
         if not applied and self.probabilities.size:
             return BatchResult(None)
-        head = self.probabilities, None, self.spoilers, self.dense
-        return BatchResult(*head, metrics_unit=self.metrics_unit, unshrunk=self.unshrunk)
+        return BatchResult(
+            self.probabilities,
+            spoilers=self.spoilers,
+            gradients=self.dense,
+            metrics_unit=self.metrics_unit,
+            unshrunk=self.unshrunk,
+        )
 
 
 @dataclass(frozen=True, slots=True)

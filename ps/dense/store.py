@@ -139,11 +139,6 @@ class DenseStore:
         """Share the variables of another shard, so that training this store changes them."""
         self._variables |= other._variables
 
-    @property
-    def specs(self) -> tuple[DenseSpec, ...]:
-        """The variables' specs, in the order given."""
-        return tuple(variable.spec for variable in self._variables.values())
-
     def __contains__(self, name: str) -> bool:
         return name in self._variables
 

@@ -45,6 +45,15 @@ class TargetShard(NamedTuple):
     generation: int | None = None
 
 
+class ReadRequest(NamedTuple):
+    """A request for the model updates after version `after`, optionally filtered by `selection`."""
+
+    target: TargetShard
+    after: Cursor
+    wait_ms: int
+    selection: Selection | None
+
+
 def open_request(requested: TargetShard) -> bytes:
     """Encode a request for a connection, all of whose pushes and pulls address one shard."""
     return seal_message(MessageKind.OPEN, [*requested])
@@ -261,16 +270,12 @@ def read_request(
     return seal_message(MessageKind.READ_SELECTED, [*head, selection.tables, selection.buckets])
 
 
-def read_read_request(data: bytes) -> tuple[TargetShard, Cursor, int, Selection | None]:
+def read_read_request(data: bytes) -> ReadRequest:
     message = Message(data, MessageKind.READ, MessageKind.READ_SELECTED)
     selects = message.kind is MessageKind.READ_SELECTED
     with message.reading(7 if selects else 5) as head:
-        requested, after, wait_ms = (
-            _requested(head),
-            head.inner("cursor", 2).cursor(),
-            head.integer(),
-        )
-        return requested, after, wait_ms, _selection(head) if selects else None
+        target, after = _requested(head), head.inner("cursor", 2).cursor()
+        return ReadRequest(target, after, head.integer(), _selection(head) if selects else None)
 
 
 def base_request(requested: TargetShard, selection: Selection | None = None) -> bytes:

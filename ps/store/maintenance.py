@@ -10,6 +10,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import TYPE_CHECKING
 
+from trilith.base.backoff import RetryDelays
 from trilith.base.errors import (
     CorruptFileError,
     FencedError,
@@ -364,8 +365,8 @@ class Maintenance:
         self._errors[what] = text  # set last, so that the error is already in the log
 
     def _delay_s(self) -> float:
-        doublings = min(self._failures_in_a_row - 1, 20)
-        return float(min(self._policy.retry_max_s, self._policy.retry_first_s * 2**doublings))
+        delays = RetryDelays(self._policy.retry_first_s, self._policy.retry_max_s)
+        return delays.after(self._failures_in_a_row)
 
     def _count(self) -> None:
         self._measure()

@@ -125,7 +125,7 @@ class Factoriser:
         # Skip calibration and the floor: they keep the order, but would scale bias and user vector differently.
         model.outputs = [stage for stage in model.corrections if stage.name != SCALING]
         self._model = model
-        self._predictor, self._spec, self._layout = predictor, spec, spec.layout
+        self._predictor, self._layout = predictor, spec.layout
         self._lookups = LookupBuilder(spec.tables)
         self._lead = model.leading_zeros
         self.dim = model.row_width - self._lead

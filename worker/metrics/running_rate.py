@@ -1,7 +1,7 @@
 """Compare a model with the running base rate, which predicts from earlier labels alone (ADR 0110)."""
 
 import math
-from typing import Self
+from typing import NamedTuple, Self
 
 import numpy as np
 
@@ -10,6 +10,15 @@ from trilith.worker.kernels.scores import add_running_rate
 
 # With fewer examples, the labels may be in order by chance.
 _LEAST_EXAMPLES = 50
+
+
+class MeanLosses(NamedTuple):
+    """The mean losses of the model and the baseline, and the 95 % margin of their difference."""
+
+    examples: int
+    model: float
+    baseline: float
+    margin: float
 
 
 class RunningRate:
@@ -28,11 +37,11 @@ class RunningRate:
         p, y, w = (one.astype(np.float64) for one in (predictions, labels, weights))
         add_running_rate(p, y, w, slates.astype(np.int64), int(binary), self._state, self._sums)
 
-    def losses(self) -> tuple[int, float, float, float]:
-        """Return the examples, the mean losses of the model and the baseline, and their difference's 95 % margin."""
+    def losses(self) -> MeanLosses:
         n, weight, _, loss, own, squares = self._sums[:6].tolist()
         spread = math.sqrt(max(squares - (loss - own) ** 2 / (n + 1), 0.0))
-        return int(n), own / (weight or 1), loss / (weight or 1), 1.96 * spread / (weight or 1)
+        weight = weight or 1
+        return MeanLosses(int(n), own / weight, loss / weight, 1.96 * spread / weight)
 
     def explained(self) -> float:
         """Return the share of the labels' variance that their order explains."""
