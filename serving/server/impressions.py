@@ -110,14 +110,12 @@ class ImpressionLog:
         self,
         sink: ImpressionSink,
         metrics: ServingMetrics,
-        new_id: Callable[[], str] = lambda: uuid.uuid4().hex,
         clock: Clock | None = None,
     ) -> None:
-        """Start the writer thread. `new_id` generates request IDs."""
+        """Start the writer thread."""
         self._settings = sink.settings
         self._append = sink.append
         self._metrics = metrics
-        self._new_id = new_id
         self._waiting: deque[_Responded] = deque()
         self._held = AwaitedReceipts[_Responded]()
         self._clock = clock or SystemClock()
@@ -151,7 +149,7 @@ class ImpressionLog:
         Raises TooLateError if the client has stopped waiting, so that no response is sent without being
         logged.
         """
-        request_id = request_id or self._new_id()
+        request_id = request_id or uuid.uuid4().hex
         if not self._is_in_sample(request_id):
             return request_id
         shown = self._shown(query, prediction)
