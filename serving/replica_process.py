@@ -123,7 +123,7 @@ class ReplicaProcess:
                     "`access` is required when `part` is set, because replicas that split a model call "
                     "each other"
                 )
-            self._exchange = PartExchange(self.replica, part, access, config, clock, node_ip)
+            self._exchange = PartExchange(self.replica, part, access, config, clock, host=node_ip)
         weights = None if self._exchange is None else self._exchange.weights
         self._predictor = Predictor(
             features, make_model, self.replica, clock, name=name, weights=weights

@@ -123,7 +123,12 @@ class ExampleLearner(SynchronousLearner):
             unshrunk, predictions = final or (None, predictions)
             self._stages.add("pull", pulled_s - began_s)
             self._stages.add("compute", clock.monotonic_s() - pulled_s)
-            result = BatchResult(predictions, None, None, examples.statistics, None, unit, unshrunk)
+            result = BatchResult(
+                probabilities=predictions,
+                gradients=examples.statistics,
+                metrics_unit=unit,
+                unshrunk=unshrunk,
+            )
             return result if push is None else self._send(ready, push, result)
         except NonFiniteGradientError as error:
             reason = f"{error.where} are not finite or too large"

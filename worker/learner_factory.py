@@ -174,7 +174,13 @@ class LearnerFactory:
         if self._is_by_example:
             shared = None if is_alone else compensation  # these learners do not pipeline
             return example_learner(
-                model, self._layout, client, own.generation, stages, shared, settings.shards
+                model,
+                self._layout,
+                client,
+                own.generation,
+                stages,
+                compensation=shared,
+                specs=settings.shards,
             )
         if settings.staleness == 0:
             return BatchLearner(model, client, own.generation, stages, compensation)

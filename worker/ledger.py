@@ -293,7 +293,7 @@ class Ledger:
         if self._observer is not None:
             events = batch if weights.all() else select(batch, np.flatnonzero(weights))
             zeros = np.zeros(events.size, np.float32)
-            self._observer.observe(replace(events, labels=zeros), zeros, None)
+            self._observer.observe(replace(events, labels=zeros), zeros, gradients=None)
 
     def _score(
         self,

@@ -113,8 +113,8 @@ class WorkerLoop:
             stages,
             settings.beat_s,
             unread,
-            self._connections.abandon_replaced,
-            self._batch_loop.wake,
+            on_routing=self._connections.abandon_replaced,
+            on_change=self._batch_loop.wake,
         )
         self._stream: AssignedStream | None = None
         # The leaders at which the stream was acquired, and whether training reached its end there.

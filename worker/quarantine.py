@@ -99,12 +99,12 @@ class Quarantine:
     @property
     def state(self) -> QuarantineState:
         return QuarantineState(
-            self.records,
-            self.dropped_batches,
-            self.dropped_positions,
-            dict(self._reasons),
-            dict(self._counted_upto),
-            dict(self._dropped_upto),
+            records=self.records,
+            dropped_batches=self.dropped_batches,
+            dropped_positions=self.dropped_positions,
+            reasons=dict(self._reasons),
+            counted_upto=dict(self._counted_upto),
+            dropped_upto=dict(self._dropped_upto),
         )
 
     def restore(self, state: QuarantineState) -> None:

@@ -74,7 +74,7 @@ class RecommenderLearner(SynchronousLearner):
         """Read the state that a batch needs, and compute its push."""
         prepared = ready.prepared
         if not prepared.batch.size and (prepared.seen is None or self._retrieval.clicks is None):
-            self._planned.append(_Planned(empty_step(prepared.batch), {}, None))
+            self._planned.append(_Planned(empty_step(prepared.batch), {}, sample=None))
             return
         with self._stages.spent_on("compute"):
             self._planned.append(self._plan(prepared))
@@ -86,13 +86,13 @@ class RecommenderLearner(SynchronousLearner):
             empty_step(batch), probabilities=np.zeros(batch.size, np.float32), names=names_of(batch)
         )
         if retrieval.clicks is None:
-            return self._counted(step, batch, None, pulled)
+            return self._counted(step, batch, seen=None, pulled=pulled)
         users, guests, items = self._ids(batch)
         users = users if guests is None else np.where(is_anonymous(users), guests, users)
         found = click_step(retrieval, prepared, users, items, pulled.dense, self._client.pull)
         step = replace(step, probabilities=found[0], dense=found[1])
         if seen is None or not seen.batch.size:
-            return _Planned(step, {}, None)
+            return _Planned(step, {}, sample=None)
         newest_us = max(step.event_ts_us, int(seen.batch.event_ts_us.max()))
         return self._counted(replace(step, event_ts_us=newest_us), seen.batch, seen, pulled)
 
@@ -125,7 +125,7 @@ class RecommenderLearner(SynchronousLearner):
         counted = RowGradients(fids, -counts[:, None].astype(np.float32), counts.astype(np.uint32))
         step = replace(step, rows={self._table: counted})
         if not len(changes.rows):
-            return _Planned(step, updates, None)
+            return _Planned(step, updates, sample=None)
         before = pulled.dense[RANKER]
         after = before.copy()
         sample = self._train({**pulled.dense, RANKER: after}, batch, changes, items)

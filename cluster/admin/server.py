@@ -42,13 +42,13 @@ class AdminServer(Running):
         self._server = GrpcServer(
             SERVICE,
             GrpcSettings(
-                self.settings.host,
-                self.settings.port,
-                _THREADS,
-                _MOST_CALLS,
-                _LONGEST_REQUEST_BYTES,
-                self.settings.tls,
-                self.settings.tokens,
+                host=self.settings.host,
+                port=self.settings.port,
+                threads=_THREADS,
+                max_calls=_MOST_CALLS,
+                max_message_bytes=_LONGEST_REQUEST_BYTES,
+                tls=self.settings.tls,
+                tokens=self.settings.tokens,
             ),
             lambda server: pb_grpc.add_AdminServicer_to_server(service, server),
         )

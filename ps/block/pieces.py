@@ -22,7 +22,21 @@ if TYPE_CHECKING:
 def first_piece(model: str, shard: int, rows: Mapping[str, int]) -> Block:
     """Return the piece that starts a stream, and announces about how many rows each table will have."""
     counters = {name: TableCounter(rows_admitted=count) for name, count in rows.items()}
-    return Block(model, shard, 0, 0, True, 0, 0, None, {}, {}, {}, {}, counters=counters)
+    return Block(
+        model,
+        shard,
+        generation=0,
+        epoch=0,
+        base=True,
+        event_ts_us=0,
+        sealed_us=0,
+        ingest_us=None,
+        positions={},
+        tables={},
+        dense={},
+        filters={},
+        counters=counters,
+    )
 
 
 def announced_rows(first: Block) -> dict[str, int]:

@@ -126,7 +126,7 @@ class BlockPrefetcher:
                 self._pause(_DELAYS.after(failures))
             else:
                 failures, self.fault = 0, None
-                news = self._record(after, blocks, None)
+                news = self._record(after, blocks, no_way_on=None)
                 if not blocks:
                     self._pause(_BREATH_S)
             if news:

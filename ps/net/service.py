@@ -181,7 +181,7 @@ class DataService:
             self._check(requested, "base")
             for piece in self._data.base():
                 # Select here, because a piece has only one reader and must not be cached.
-                yield from self._pieces("base", selected(piece, selection), None)
+                yield from self._pieces("base", selected(piece, selection), selection=None)
         except Exception as error:  # noqa: BLE001  # each is logged, and raised at the other end
             yield _rejection("base", error)
 

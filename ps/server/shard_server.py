@@ -327,7 +327,7 @@ class ShardServer(ShardAccess):
                 self._prepare,
                 spec,
                 shards,
-                None if goes_on else manifest,
+                manifest=None if goes_on else manifest,
                 newest=goes_on,
             ),
             self._install,
@@ -361,7 +361,9 @@ class ShardServer(ShardAccess):
     def _restored(
         self, manifest: Manifest | None, spec: ShardSpec, shards: int, rows: RowFilter | None = None
     ) -> Shard:
-        return restored_shard(self._store, manifest, spec, shards, rows, self._progress("load"))
+        return restored_shard(
+            self._store, manifest, spec, shards, row_filter=rows, on_progress=self._progress("load")
+        )
 
     def _progress(self, work: Work) -> Callable[[], None]:
         return lambda: self._worked_s.update({work: self._clock.monotonic_s()})

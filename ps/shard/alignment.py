@@ -268,7 +268,7 @@ class Aligner:
         for reader in waiting:
             if reader.tick is not None and reader.tick <= end:
                 is_behind = self._is_behind(reader.tick)
-                reader.window = Window(end, None, has_barrier, is_behind)
+                reader.window = Window(end, has_barrier=has_barrier, is_behind=is_behind)
                 reader.state, reader.must_read = "working", has_barrier
         if not has_barrier:
             self._horizon = max(self._horizon, end)

@@ -202,13 +202,13 @@ def decode_counters(
     first = np.where(words[:, FIRST + 1] > 0, words[:, FIRST + 1], words[:, FIRST])
     times = words[:, TIMES : TIMES + n_outcomes]
     return CounterValues(
-        windows_s,
-        _outcomes(features or (), n_outcomes),
-        numbers,
-        np.where(first > 0, (first - 1) * TICK_S, -1),
-        np.where(times > 0, (times - 1) * TICK_S, -1),
-        counts,
-        _means(cells[:, :, n_outcomes:], shares),
+        windows_s=windows_s,
+        outcomes=_outcomes(features or (), n_outcomes),
+        numbers=numbers,
+        first_s=np.where(first > 0, (first - 1) * TICK_S, -1),
+        last_s=np.where(times > 0, (times - 1) * TICK_S, -1),
+        counts=counts,
+        means=_means(cells[:, :, n_outcomes:], shares),
     )
 
 

@@ -72,7 +72,7 @@ def read_in_pieces(
 
     with _file_errors(file.name, read, file.size_bytes):
         head, pieces = decode_in_pieces(read, file.size_bytes)
-    return _checked(head, shard, at, None), pieces
+    return _checked(head, shard, at, model=None), pieces
 
 
 @contextmanager

@@ -165,9 +165,9 @@ def _distance(left: np.ndarray, right: np.ndarray) -> np.ndarray:
 
 def _dense_diff(name: str, old: DenseDelta | None, new: DenseDelta | None) -> DenseDiff:
     if old is None or new is None:
-        return DenseDiff(name, "added" if old is None else "removed", None)
+        return DenseDiff(name, "added" if old is None else "removed", largest_change=None)
     if old.weights.shape != new.weights.shape:
-        return DenseDiff(name, "changed", None)
+        return DenseDiff(name, "changed", largest_change=None)
     left, right = (np.ascontiguousarray(value.weights).reshape(-1) for value in (old, new))
     largest = float(_distance(left, right).max(initial=0.0))
     is_same = left.tobytes() == right.tobytes() and old.state.tobytes() == new.state.tobytes()

@@ -140,7 +140,9 @@ class Restorer:
         inventory = self._catalog.survey()
         newest = self._catalog.newest_cursor().epoch
         if not inventory.manifest_files and not inventory.snapshot_files:
-            return ResumePoint(tuple(ShardChain(spec.shard, None, ()) for spec in specs), newest)
+            return ResumePoint(
+                tuple(ShardChain(spec.shard, base=None, blocks=()) for spec in specs), newest
+            )
         at = Cursor(newest, generation)
         while True:
             manifest = self._choose(wanted.epoch, damaged)

@@ -131,7 +131,9 @@ class LeaderReplication:
         if checkpoint is not None and self._checkpoints is not None:
             bases = partial(self._checkpoints.bases_at, checkpoint)
             self._change = Changeover(
-                None, lambda: self._load(self._replica.verified(bases)), self._take_over
+                feed=None,
+                load=lambda: self._load(self._replica.verified(bases)),
+                take_over=self._take_over,
             )
             self._change.start()
 

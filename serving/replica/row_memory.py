@@ -95,7 +95,7 @@ class RowMemory:
     def private(cls, capacity_rows: int, stride: int) -> Self:
         """Reserve zeroed private memory. Raises SpecError if there is not enough address space."""
         areas = _Areas.of(capacity_rows, stride)
-        return cls(reserve(areas.total), areas, None)
+        return cls(reserve(areas.total), areas, fd=None)
 
     @classmethod
     def shared(cls, capacity_rows: int, stride: int) -> Self:
@@ -117,7 +117,7 @@ class RowMemory:
         """Map another process's shared memory read-only. The caller keeps `fd`. Raises SpecError."""
         areas = _Areas.of(capacity_rows, stride)
         # Kernels are compiled only for writable arrays, but an actual write would crash the process.
-        return cls(for_kernel(_mapped(fd, areas.total, mmap.PROT_READ)), areas, None)
+        return cls(for_kernel(_mapped(fd, areas.total, mmap.PROT_READ)), areas, fd=None)
 
     def discard(self, area: int, lines: int | None = None) -> None:
         """Release one of the two index buffers, which then reads as zeros. `lines` of it were in use."""

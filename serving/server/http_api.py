@@ -60,40 +60,40 @@ def predict_over_http(
 
     endpoints = (
         Endpoint(
-            "POST",
-            "/v1/predict",
-            "Predict",
-            "Score candidates for one context.",
-            _with_codes(predict),
-            plain.PredictResponse,
-            plain.PredictRequest,
+            verb="POST",
+            path="/v1/predict",
+            method="Predict",
+            summary="Score candidates for one context.",
+            work=_with_codes(predict),
+            response=plain.PredictResponse,
+            request=plain.PredictRequest,
             never_waits=lambda: router.never_waits,
         ),
         Endpoint(
-            "POST",
-            "/v1/recommend",
-            "Recommend",
-            "Return the top-k items for one context. Requires the model kind recommender, or serve.recommend.",
-            _with_codes(partial(recommend, _RECOMMEND)),
-            plain.RecommendResponse,
-            plain.RecommendRequest,
+            verb="POST",
+            path="/v1/recommend",
+            method="Recommend",
+            summary="Return the top-k items for one context. Requires the model kind recommender, or serve.recommend.",
+            work=_with_codes(partial(recommend, _RECOMMEND)),
+            response=plain.RecommendResponse,
+            request=plain.RecommendRequest,
         ),
         Endpoint(
-            "POST",
-            "/v1/similar",
-            "Similar",
-            "Return the items most similar to one item or several. Has the requirements of /v1/recommend.",
-            _with_codes(partial(recommend, _SIMILAR)),
-            plain.RecommendResponse,
-            plain.SimilarRequest,
+            verb="POST",
+            path="/v1/similar",
+            method="Similar",
+            summary="Return the items most similar to one item or several. Has the requirements of /v1/recommend.",
+            work=_with_codes(partial(recommend, _SIMILAR)),
+            response=plain.RecommendResponse,
+            request=plain.SimilarRequest,
         ),
         Endpoint(
-            "GET",
-            "/v1/model",
-            "GetModel",
-            "Describe the features that a request may carry, and the freshness of the model.",
-            _with_codes(describe),
-            plain.ModelResponse,
+            verb="GET",
+            path="/v1/model",
+            method="GetModel",
+            summary="Describe the features that a request may carry, and the freshness of the model.",
+            work=_with_codes(describe),
+            response=plain.ModelResponse,
             query={
                 "model": "Name of the model, or the alias live or candidate. The default is the live model."
             },
@@ -170,16 +170,16 @@ def _version(version: pb.ModelVersion) -> plain.ModelVersion:
 
 def _model(response: pb.GetModelResponse) -> plain.ModelResponse:
     return plain.ModelResponse(
-        response.name,
-        response.ready,
-        response.rows,
-        response.staleness_s,
-        response.newest_event_ts_us,
-        _version(response.version),
-        response.max_candidates,
-        [
+        name=response.name,
+        ready=response.ready,
+        rows=response.rows,
+        staleness_s=response.staleness_s,
+        newest_event_ts_us=response.newest_event_ts_us,
+        version=_version(response.version),
+        max_candidates=response.max_candidates,
+        features=[
             plain.Feature(one.name, one.kind, one.multi_valued, one.required, one.size)
             for one in response.features
         ],
-        [plain.Arm(one.name, one.label, one.share) for one in response.models],
+        models=[plain.Arm(one.name, one.label, one.share) for one in response.models],
     )

@@ -285,12 +285,12 @@ def _sample_of(
     fids = [_first_of(column, step) for column in batch.columns.values()]
     n = len(labels)
     return _Sample(
-        np.full(n, window) if windows is None else windows[step],
-        np.concatenate(fids).reshape(len(fids), n) if fids else np.empty((0, n), np.uint64),
-        batch.dense[step] if columns.inputs is None else batch.dense[step][:, columns.inputs],
-        labels,
-        predictions[step],
-        served[step],
+        windows=np.full(n, window) if windows is None else windows[step],
+        fids=np.concatenate(fids).reshape(len(fids), n) if fids else np.empty((0, n), np.uint64),
+        dense=batch.dense[step] if columns.inputs is None else batch.dense[step][:, columns.inputs],
+        labels=labels,
+        predictions=predictions[step],
+        served=served[step],
     )
 
 

@@ -91,8 +91,12 @@ class ClosedWindows:
         numbers = union(self.numbers, other.numbers)
         own, others = self._spread(numbers), other._spread(numbers)
         if self.of_numbers:
-            return ClosedWindows(True, numbers, {name: own[name] + others[name] for name in own})
-        return ClosedWindows(False, numbers, _added(own, others))
+            return ClosedWindows(
+                of_numbers=True,
+                numbers=numbers,
+                columns={name: own[name] + others[name] for name in own},
+            )
+        return ClosedWindows(of_numbers=False, numbers=numbers, columns=_added(own, others))
 
     def _spread(self, numbers: I64) -> Columns:
         if len(numbers) == len(self):

@@ -56,33 +56,33 @@ class _Examples(NamedTuple):
 
     def of(self, rows: I64 | Bool) -> _Examples:
         return _Examples(
-            self.keys[rows],
-            self.places[rows],
-            self.scores[rows],
-            self.clicked[rows],
-            self.windows[rows],
-            self.others[rows],
+            keys=self.keys[rows],
+            places=self.places[rows],
+            scores=self.scores[rows],
+            clicked=self.clicked[rows],
+            windows=self.windows[rows],
+            others=self.others[rows],
         )
 
     def followed_by(self, other: _Examples) -> _Examples:
         return _Examples(
-            np.concatenate([self.keys, other.keys]),
-            np.concatenate([self.places, other.places]),
-            np.concatenate([self.scores, other.scores]),
-            np.concatenate([self.clicked, other.clicked]),
-            np.concatenate([self.windows, other.windows]),
-            np.concatenate([self.others, other.others]),
+            keys=np.concatenate([self.keys, other.keys]),
+            places=np.concatenate([self.places, other.places]),
+            scores=np.concatenate([self.scores, other.scores]),
+            clicked=np.concatenate([self.clicked, other.clicked]),
+            windows=np.concatenate([self.windows, other.windows]),
+            others=np.concatenate([self.others, other.others]),
         )
 
 
 def _no_examples(others: int) -> _Examples:
     return _Examples(
-        np.empty(0, np.uint64),
-        np.empty(0, np.int64),
-        np.empty(0, np.float32),
-        np.empty(0, np.bool_),
-        np.empty(0, np.int64),
-        np.empty((0, others), np.float32),
+        keys=np.empty(0, np.uint64),
+        places=np.empty(0, np.int64),
+        scores=np.empty(0, np.float32),
+        clicked=np.empty(0, np.bool_),
+        windows=np.empty(0, np.int64),
+        others=np.empty((0, others), np.float32),
     )
 
 
@@ -249,12 +249,12 @@ class RankingMetrics:
         if others:
             compared[:] = np.frombuffer(state["others"], "<f4").reshape(compared.shape)
         pending = _Examples(
-            np.frombuffer(keys, "<u8").astype(np.uint64),
-            unpack(places),
-            np.frombuffer(scores, "<f4").astype(np.float32),
-            np.frombuffer(clicked, np.uint8).astype(np.bool_),
-            np.frombuffer(windows, "<i8").astype(np.int64),
-            compared,
+            keys=np.frombuffer(keys, "<u8").astype(np.uint64),
+            places=unpack(places),
+            scores=np.frombuffer(scores, "<f4").astype(np.float32),
+            clicked=np.frombuffer(clicked, np.uint8).astype(np.bool_),
+            windows=np.frombuffer(windows, "<i8").astype(np.int64),
+            others=compared,
         )
         if len({len(column) for column in pending}) > 1:
             raise MetricsError("invalid metrics state: an impression lacks some of its examples")

@@ -158,7 +158,20 @@ def summarize(
     `weights` holds the total weight (above 0) and the positives' weight. By default, each example weighs 1.
     """
     if examples == 0:
-        return MetricSummary(0, 0, None, None, None, None, None, None, None, None, 0.0, 0.0)
+        return MetricSummary(
+            examples=0,
+            positives=0,
+            click_rate=None,
+            mean_prediction=None,
+            auc=None,
+            auc_error=None,
+            log_loss=None,
+            base_rate_log_loss=None,
+            normalized_entropy=None,
+            calibration=None,
+            weight=0.0,
+            positive_weight=0.0,
+        )
     weight, positive_weight = weights or (float(examples), float(positives))
     rate = positive_weight / weight
     log_loss = loss_sum / weight
@@ -185,7 +198,9 @@ def summarize_numbers(
     examples: int, weight: float, labels: float, predictions: float, errors: NumberErrors
 ) -> MetricSummary:
     """Compute the metrics of numeric labels from weighted sums."""
-    nothing = summarize(0, 0, 0.0, 0.0, None, None)
+    nothing = summarize(
+        examples=0, positives=0, loss_sum=0.0, prediction_sum=0.0, auc=None, auc_error=None
+    )
     if not examples:
         return nothing
     return replace(
@@ -226,11 +241,11 @@ def together(parts: Sequence[MetricSummary]) -> MetricSummary:
     pairs = sum(each for _, each in known)
     auc = sum(value * each for value, each in known) / pairs if pairs else None
     return summarize(
-        examples,
-        positives,
-        math.fsum((part.log_loss or 0.0) * part.weight for part in parts),
-        math.fsum((part.mean_prediction or 0.0) * part.weight for part in parts),
-        auc,
-        None,
-        (sum(part.weight for part in parts), sum(part.positive_weight for part in parts)),
+        examples=examples,
+        positives=positives,
+        loss_sum=math.fsum((part.log_loss or 0.0) * part.weight for part in parts),
+        prediction_sum=math.fsum((part.mean_prediction or 0.0) * part.weight for part in parts),
+        auc=auc,
+        auc_error=None,
+        weights=(sum(part.weight for part in parts), sum(part.positive_weight for part in parts)),
     )

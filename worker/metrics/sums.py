@@ -68,13 +68,13 @@ class SettledSums(NamedTuple):
 
     def summary(self) -> MetricSummary:
         return summarize(
-            self.examples,
-            self.positives,
-            self.losses / SUM_UNIT,
-            self.predictions / SUM_UNIT,
-            self.auc,
-            self.auc_error,
-            (self.weight / WEIGHT_ONE, self.positive_weight / WEIGHT_ONE),
+            examples=self.examples,
+            positives=self.positives,
+            loss_sum=self.losses / SUM_UNIT,
+            prediction_sum=self.predictions / SUM_UNIT,
+            auc=self.auc,
+            auc_error=self.auc_error,
+            weights=(self.weight / WEIGHT_ONE, self.positive_weight / WEIGHT_ONE),
         )
 
     def plus(self, other: SettledSums) -> SettledSums:
@@ -83,14 +83,14 @@ class SettledSums(NamedTuple):
             if not rest.examples:
                 return one
         return SettledSums(
-            self.examples + other.examples,
-            self.positives + other.positives,
-            self.losses + other.losses,
-            self.predictions + other.predictions,
-            self._mean_auc(other),
-            None,
-            self.weight + other.weight,
-            self.positive_weight + other.positive_weight,
+            examples=self.examples + other.examples,
+            positives=self.positives + other.positives,
+            losses=self.losses + other.losses,
+            predictions=self.predictions + other.predictions,
+            auc=self._mean_auc(other),
+            auc_error=None,
+            weight=self.weight + other.weight,
+            positive_weight=self.positive_weight + other.positive_weight,
         )
 
     def _mean_auc(self, other: SettledSums) -> float | None:

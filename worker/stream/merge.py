@@ -235,16 +235,16 @@ def _piece(parts: Sequence[tuple[_Reading, int]], place: int) -> MicroBatch:
     )
     columns = concatenated([part.chunk.columns for part in taken])
     return MicroBatch(
-        place,
-        place + len(order),
-        tuple(part.chunk.span.partition for part in taken),
-        offsets,
-        origins[order],
-        found[by_place],
-        columns.take(by_place),
-        np.concatenate([part.event_ts_us for part in taken])[by_place],
-        sorted(invalid_records, key=attrgetter("place")),
-        sum(part.chunk.skipped for part in taken),
+        begin=place,
+        end=place + len(order),
+        partitions=tuple(part.chunk.span.partition for part in taken),
+        offsets=offsets,
+        origins=origins[order],
+        places=found[by_place],
+        columns=columns.take(by_place),
+        event_ts_us=np.concatenate([part.event_ts_us for part in taken])[by_place],
+        invalid_records=sorted(invalid_records, key=attrgetter("place")),
+        skipped=sum(part.chunk.skipped for part in taken),
     )
 
 
@@ -253,14 +253,14 @@ def _alone(part: TimedChunk, place: int) -> MicroBatch:
     chunk = part.chunk
     shift = place - chunk.span.begin
     return MicroBatch(
-        place,
-        place + chunk.span.end - chunk.span.begin,
-        (chunk.span.partition,),
-        (chunk.span.begin,),
-        None,
-        chunk.offsets + shift,
-        chunk.columns,
-        part.event_ts_us,
-        [InvalidRecord(r.offset + shift, r) for r in chunk.rejected],
-        chunk.skipped,
+        begin=place,
+        end=place + chunk.span.end - chunk.span.begin,
+        partitions=(chunk.span.partition,),
+        offsets=(chunk.span.begin,),
+        origins=None,
+        places=chunk.offsets + shift,
+        columns=chunk.columns,
+        event_ts_us=part.event_ts_us,
+        invalid_records=[InvalidRecord(r.offset + shift, r) for r in chunk.rejected],
+        skipped=chunk.skipped,
     )

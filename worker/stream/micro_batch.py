@@ -160,18 +160,18 @@ class MicroBatch:
             bad = self.invalid_records[invalid_records[i] : invalid_records[i + 1]]
             count = own.stop - own.start
             part = MicroBatch(
-                begin,
-                end,
-                self.partitions,
-                tuple(offsets[i]),
-                None
+                begin=begin,
+                end=end,
+                partitions=self.partitions,
+                offsets=tuple(offsets[i]),
+                origins=None
                 if self.origins is None
                 else self.origins[begin - self.begin : end - self.begin],
-                self.places[own],
-                self.columns.slice(own.start, count),
-                self.event_ts_us[own],
-                bad,
-                end - begin - count - len(bad),
+                places=self.places[own],
+                columns=self.columns.slice(own.start, count),
+                event_ts_us=self.event_ts_us[own],
+                invalid_records=bad,
+                skipped=end - begin - count - len(bad),
             )
             yield own, part
 
@@ -280,17 +280,21 @@ def joined(batches: Sequence[MicroBatch]) -> MicroBatch:
             offsets.setdefault(partition, offset)
     numbers = {partition: number for number, partition in enumerate(offsets)}
     return MicroBatch(
-        first.begin,
-        filled[-1].end,
-        tuple(offsets),
-        tuple(offsets.values()),
-        None if len(offsets) == 1 else np.concatenate([_renumbered(b, numbers) for b in filled]),
-        np.concatenate([batch.places for batch in filled]),
-        concatenated([b.columns for b in filled if b.columns.num_rows] or [first.columns]),
-        np.concatenate([batch.event_ts_us for batch in filled]),
-        [invalid_record for batch in filled for invalid_record in batch.invalid_records],
-        sum(batch.skipped for batch in filled),
-        None if first.slates is None else np.concatenate([b.slate_starts for b in filled]),
+        begin=first.begin,
+        end=filled[-1].end,
+        partitions=tuple(offsets),
+        offsets=tuple(offsets.values()),
+        origins=None
+        if len(offsets) == 1
+        else np.concatenate([_renumbered(b, numbers) for b in filled]),
+        places=np.concatenate([batch.places for batch in filled]),
+        columns=concatenated([b.columns for b in filled if b.columns.num_rows] or [first.columns]),
+        event_ts_us=np.concatenate([batch.event_ts_us for batch in filled]),
+        invalid_records=[
+            invalid_record for batch in filled for invalid_record in batch.invalid_records
+        ],
+        skipped=sum(batch.skipped for batch in filled),
+        slates=None if first.slates is None else np.concatenate([b.slate_starts for b in filled]),
     )
 
 

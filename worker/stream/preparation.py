@@ -82,14 +82,14 @@ class CountedExamples(NamedTuple):
             learned = learned[rows]
             learned = np.where(learned < 0, -1, (np.cumsum(left) - 1)[learned])
         return CountedExamples(
-            select(self.batch, own),
-            self.groups[own],
-            self.places[own],
-            learned,
-            None if self.numbers is None else self.numbers[own],
-            None if self.views is None else self.views[own],
-            None if self.stores is None else self.stores[own],
-            self.is_late,
+            batch=select(self.batch, own),
+            groups=self.groups[own],
+            places=self.places[own],
+            learned=learned,
+            numbers=None if self.numbers is None else self.numbers[own],
+            views=None if self.views is None else self.views[own],
+            stores=None if self.stores is None else self.stores[own],
+            is_late=self.is_late,
         )
 
 
@@ -398,7 +398,12 @@ def _without_updates(
         items[item.table] = names.fids
     views = np.zeros(len(rows), np.bool_)
     counted = CountedExamples(
-        found.batch, own.places, own.places, None, found.numbers, views, ~views
+        found.batch,
+        groups=own.places,
+        places=own.places,
+        numbers=found.numbers,
+        views=views,
+        stores=~views,
     )
     updates = CatalogUpdates(len(rows), items, names, int(event_ts_us[rows].max()))
     return records.only(left), bad, _Described(counted, updates)
@@ -432,13 +437,13 @@ def _with_updates(seen: CountedExamples | None, updates: CountedExamples) -> Cou
         return None if own is None else np.concatenate([own, more])[order]
 
     return CountedExamples(
-        select(concatenated([seen.batch, updates.batch]), order),
-        merged(seen.groups, updates.groups),
-        merged(seen.places, updates.places),
-        np.where(learned < 0, -1, np.argsort(order)[learned]),
-        merged(seen.numbers, updates.numbers),
-        merged(views, updates.views),
-        merged(stores, updates.stores),
+        batch=select(concatenated([seen.batch, updates.batch]), order),
+        groups=merged(seen.groups, updates.groups),
+        places=merged(seen.places, updates.places),
+        learned=np.where(learned < 0, -1, np.argsort(order)[learned]),
+        numbers=merged(seen.numbers, updates.numbers),
+        views=merged(views, updates.views),
+        stores=merged(stores, updates.stores),
     )
 
 
@@ -457,12 +462,12 @@ def _read_before_counted(seen: CountedExamples, blank: float) -> CountedExamples
         twice.labels[~is_counted] = blank
     numbers = seen.numbers
     return CountedExamples(
-        twice,
-        np.where(is_counted, -1, seen.groups[rows]),
-        seen.places[rows],
-        np.argsort(order)[:n],
-        None if numbers is None else np.where(is_counted[:, None], numbers[rows], np.nan),
-        is_counted if seen.views is None else is_counted & seen.views[rows],
+        batch=twice,
+        groups=np.where(is_counted, -1, seen.groups[rows]),
+        places=seen.places[rows],
+        learned=np.argsort(order)[:n],
+        numbers=None if numbers is None else np.where(is_counted[:, None], numbers[rows], np.nan),
+        views=is_counted if seen.views is None else is_counted & seen.views[rows],
     )
 
 

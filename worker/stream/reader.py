@@ -163,7 +163,7 @@ class StreamReader:
         at = {name: at.get(name, 0) for name in partitions}
         for limits in stages(partitions, states):
             reached = dict(at)
-            for batch in self._stage(at, limits, place, None, failures):
+            for batch in self._stage(at, limits, place, stop=None, failures=failures):
                 reached.update((span.partition, span.end) for span in batch.spans)
                 place = batch.end
                 yield replace(batch, ranks=ranks)
@@ -176,7 +176,9 @@ class StreamReader:
                     yield lost
             at = dict(limits)
         if not only_uneven:
-            with closing(self._stage(at, None, place, stop, failures)) as rest:
+            with closing(
+                self._stage(at, limits=None, place=place, stop=stop, failures=failures)
+            ) as rest:
                 yield from rest if ranks is None else (replace(one, ranks=ranks) for one in rest)
         elif live(self._source) is not None and self._on_broken is not None:
             # A broken partition does not end a live job, so it must not end a paused one either.
@@ -333,15 +335,15 @@ class StreamReader:
         ]
         nothing = np.empty(0, np.int64)
         return MicroBatch(
-            place,
-            place + end - begin,
-            (partition,),
-            (begin,),
-            None,
-            nothing,
-            empty,
-            nothing,
-            invalid_records,
+            begin=place,
+            end=place + end - begin,
+            partitions=(partition,),
+            offsets=(begin,),
+            origins=None,
+            places=nothing,
+            columns=empty,
+            event_ts_us=nothing,
+            invalid_records=invalid_records,
         )
 
 

@@ -147,7 +147,9 @@ def _of_source(
             f"found the fields {_fields(records)}. Send the records themselves, not an object that wraps them"
         )
         has_column = any(name in names for name in rules.required)
-        yield UnusableRecords(missing, reason.partition(";")[0] if has_column else reason, True)
+        yield UnusableRecords(
+            missing, reason.partition(";")[0] if has_column else reason, is_quarantined=True
+        )
     has_features = any(_holder(records, name) for name in rules.features)
     if rules.features and not has_features and {*names} - rules.columns - {TIME}:
         wanted = ", ".join(sorted(rules.features)[:_FIELDS_SHOWN])
@@ -173,20 +175,22 @@ def _of_types(
     unknown = among & np.isin(np.arange(records.num_rows), rejected)
     types = ", ".join(name for name, _ in label.weights)
     reason = f"{label.event} is missing or unknown; send one of: {types}, or add the type to model.weights"
-    yield UnusableRecords(unknown, reason, True)
+    yield UnusableRecords(unknown, reason, is_quarantined=True)
 
 
 def _of_event_times(records: pa.RecordBatch, spec: EventTimeSpec) -> Iterator[UnusableRecords]:
     everything = np.ones(records.num_rows, np.bool_)
     if spec.column not in records.schema.names:
         if _holder(records, spec.column) is None:
-            yield UnusableRecords(everything, f"the event time {spec.column!r} is missing", True)
+            yield UnusableRecords(
+                everything, f"the event time {spec.column!r} is missing", is_quarantined=True
+            )
         return
     rows = InputRows(records, np.empty(0, np.int64))
     try:
         times_us = spec.extract(rows)
     except FeatureError as error:
-        yield UnusableRecords(everything, str(error), True)
+        yield UnusableRecords(everything, str(error), is_quarantined=True)
         return
     if (spec.column, spec.format) == (TIME, "us"):
         yield from _wrong_units(records)
@@ -200,7 +204,7 @@ def _of_event_times(records: pa.RecordBatch, spec: EventTimeSpec) -> Iterator[Un
         unreadable[list(rows.rejections)] = True
         reason = rows.rejections[min(rows.rejections)].reason
         yield UnusableRecords(
-            unreadable, f"{reason}: {_first(records, spec.column, unreadable)}", True
+            unreadable, f"{reason}: {_first(records, spec.column, unreadable)}", is_quarantined=True
         )
 
 

@@ -96,12 +96,12 @@ class EventsServer(Running):
             SERVICE,
             GrpcSettings(
                 host,
-                int(port),
-                limits.threads,
-                limits.max_calls,
-                limits.max_message_bytes,
-                tls,
-                tuple(tokens),
+                port=int(port),
+                threads=limits.threads,
+                max_calls=limits.max_calls,
+                max_message_bytes=limits.max_message_bytes,
+                tls=tls,
+                tokens=tuple(tokens),
             ),
             lambda server: pb_grpc.add_EventsServicer_to_server(self._service, server),
         )

@@ -128,7 +128,9 @@ class _Types:
         if kind == "map":
             return _map(self.of(schema["values"], namespace, depth))
         if kind == "enum":
-            return _Type(self._name(type=kind, symbols=schema["symbols"]), None, Shape())
+            return _Type(
+                self._name(type=kind, symbols=schema["symbols"]), convert=None, shape=Shape()
+            )
         if kind == "fixed":
             size = max(0, schema["size"])
             shape = Shape(is_open=schema.get("logicalType") == "duration")
@@ -179,7 +181,7 @@ class _Types:
 
     def _record(self, schema: Any, namespace: str, depth: int) -> _Type:
         if depth == MOST_DEPTH:
-            return _Type(_NEVER, None, Shape())
+            return _Type(_NEVER, convert=None, shape=Shape())
         fields = {
             one["name"]: self.of(one["type"], namespace, depth + 1) for one in schema["fields"]
         }
@@ -214,7 +216,7 @@ class _Types:
         schemas = [one.schema for one in branches]
         present = [one for one in branches if one.schema != "null"]
         if not any(one.convert for one in present):
-            return _Type(schemas, None, shape)
+            return _Type(schemas, convert=None, shape=shape)
         if len(present) == 1:
             only: Any = present[0].convert
             return _Type(schemas, lambda value: None if value is None else only(value), shape)
@@ -246,7 +248,7 @@ def _array(item: _Type) -> _Type:
 def _map(value: _Type) -> _Type:
     schema, step = {"type": "map", "values": value.schema}, value.convert
     if step is None:
-        return _Type(schema, None, Shape(is_open=True))
+        return _Type(schema, convert=None, shape=Shape(is_open=True))
     return _Type(
         schema, lambda found: {key: step(one) for key, one in found.items()}, Shape(is_open=True)
     )

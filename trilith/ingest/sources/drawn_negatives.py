@@ -142,10 +142,10 @@ class DrawnNegatives:
         return EventChunk(
             span,
             offsets,
-            pa.RecordBatch.from_arrays(list(columns.values()), names=list(columns)),
-            rejected,
-            span.end - span.begin - len(offsets) - len(rejected),
-            chunk.is_silent,
+            columns=pa.RecordBatch.from_arrays(list(columns.values()), names=list(columns)),
+            rejected=rejected,
+            skipped=span.end - span.begin - len(offsets) - len(rejected),
+            is_silent=chunk.is_silent,
             order=chunk.order,
         )
 

@@ -69,7 +69,9 @@ class IdColumns(NamedTuple):
 def warm_up_id_fields() -> None:
     """Compile the kernels that read IDs, which a file's first chunk does not reach."""
     ids, names = IdColumns(frozenset("a"), USUAL_MISSING), ["a", "b"]
-    columns: Any = ids.parse(b"1,2\n", 1, ",", None, names, names)
+    columns: Any = ids.parse(
+        data=b"1,2\n", n=1, delimiter=",", quote=None, fields=names, select=names
+    )
     column_fids(np.uint64(0), columns["a"])
 
 

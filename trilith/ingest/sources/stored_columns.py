@@ -153,7 +153,9 @@ class Selection:
             _without_views(fields[at].type) == fields[at].type for at in own
         )
         missing = [at for at, path in enumerate(paths) if path is None]
-        return _Plan(schema, names, paths, packed, own if own and is_plain else None, missing)
+        return _Plan(
+            schema, names, paths, packed, stored=own if own and is_plain else None, missing=missing
+        )
 
 
 class _Plan(NamedTuple):

@@ -192,13 +192,13 @@ class BayesianRegression:
         slots = self._cache.slots(keys, parts, priors[fields])
         most = _most_per_example(heads, n)
         found = _Posterior(
-            weights,
-            np.concatenate([inputs.rows[self._table], dense[WEIGHTS]], dtype=np.float64),
-            heads,
-            self._cache.solved,
-            self._encoder.contexts(batch, numbers),
-            np.empty((BLOCK_ROWS, most + _most_per_example(weights, n))),
-            np.empty((most, priors.shape[1]), np.float32),
+            weights=weights,
+            sums=np.concatenate([inputs.rows[self._table], dense[WEIGHTS]], dtype=np.float64),
+            heads=heads,
+            solved=self._cache.solved,
+            contexts=self._encoder.contexts(batch, numbers),
+            blocks=np.empty((BLOCK_ROWS, most + _most_per_example(weights, n))),
+            gains=np.empty((most, priors.shape[1]), np.float32),
         )
         return found, slots
 

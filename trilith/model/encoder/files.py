@@ -80,7 +80,7 @@ def encoder_files(spec: EncoderSpec, *, download: bool = True) -> EncoderFiles:
             raise ModelError(
                 f"encoder {spec.name} is a folder and has no revisions; remove revision"
             )
-        return _read(spec, Path(spec.folder, spec.name), None)
+        return _read(spec, Path(spec.folder, spec.name), revision=None)
     hub = import_extra("huggingface_hub", "text", NEEDED_BY)
     sources = (spec.name, _DEFAULT_COPY) if spec.name == DEFAULT_ENCODER else (spec.name,)
     for source in sources:

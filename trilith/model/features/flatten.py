@@ -88,7 +88,12 @@ def _flat(named: Mapping[str, FidColumn], size: int, fields: Sequence[FidField])
         addresses = np.array([fids.ctypes.data for fids in whole], dtype=np.int64)
         fids = np.empty(size * len(whole), dtype=np.uint64)
         interleave(addresses, size, fids)
-        return Flat(fids, np.arange(size + 1, dtype=np.int64) * len(columns), None, None)
+        return Flat(
+            fids,
+            np.arange(size + 1, dtype=np.int64) * len(columns),
+            field_offsets=None,
+            values=None,
+        )
     lengths = np.stack([column.lengths for column in columns], axis=1)
     # Where each field of each example begins in fids.
     begins = np.zeros(lengths.size + 1, dtype=np.int64)

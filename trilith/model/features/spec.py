@@ -221,9 +221,9 @@ class FeatureSpec:
                 f.name,
                 f.slot,
                 f.table,
-                None if several.isdisjoint((f.name, *f.members)) else f.pooling,
-                f.target,
-                f.longest,
+                pooling=None if several.isdisjoint((f.name, *f.members)) else f.pooling,
+                target=f.target,
+                longest=f.longest,
             )
             for f in self.with_fids
         )

@@ -246,7 +246,7 @@ class Statistics(CountingEnricher):
             items[:] = (examples.columns[after.of[1]].fids & _IDENTITY).view(np.int64)
         if examples.ticks is None:
             ticks = np.full(n, _tick(examples.now_us))
-            return _Seen(slates, ticks, orders, happened, _NO_PARTS, items)
+            return _Seen(slates, ticks, orders, happened, parts=_NO_PARTS, items=items)
         happened[0] = 1 if examples.views is None else examples.views
         if batch.labels is not None:
             happened[1:] = (batch.labels.reshape(n, -1) > 0).T

@@ -274,14 +274,14 @@ class EncodedText(_VectorFeature):
 
     def encoder_spec(self) -> EncoderSpec:
         return EncoderSpec(
-            self.encoder,
-            self.folder,
-            self.commit or self.revision,
-            self.prompt,
-            self.max_tokens,
-            self.unit_length,
-            self.is_legacy,
-            self.checksum,
+            name=self.encoder,
+            folder=self.folder,
+            revision=self.commit or self.revision,
+            prompt=self.prompt,
+            max_tokens=self.max_tokens,
+            unit_length=self.unit_length,
+            is_legacy=self.is_legacy,
+            checksum=self.checksum,
         )
 
     def check_request(self, rows: InputRows) -> None:

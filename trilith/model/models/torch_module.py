@@ -109,12 +109,12 @@ class ModuleSpec:
     def shapes(self) -> ModuleShapes:
         spans, vectors = self.layout.spans, self.layout.vectors
         return ModuleShapes(
-            self.dim,
-            tuple(field.name for field in self.ids),
-            tuple(name for name in spans if name not in vectors),
-            {field.name: field.longest or 0 for field in self.histories},
-            {name: spans[name].stop - spans[name].start for name in vectors},
-            self.labels,
+            dim=self.dim,
+            ids=tuple(field.name for field in self.ids),
+            numbers=tuple(name for name in spans if name not in vectors),
+            histories={field.name: field.longest or 0 for field in self.histories},
+            vectors={name: spans[name].stop - spans[name].start for name in vectors},
+            labels=self.labels,
         )
 
     def make(self) -> Any:
@@ -144,12 +144,14 @@ class ModuleSpec:
         spans, shapes = self.layout.spans, self.shapes
         lengths = dict(zip(shapes.histories, lists[1::2], strict=True))
         return ModuleInputs(
-            ids,
-            linear,
-            dense[:, [spans[name].start for name in shapes.numbers]] if shapes.vectors else dense,
-            dict(zip(shapes.histories, lists[::2], strict=True)),
-            lengths | {name: lengths[name].clamp(min=1) for name in self.never_empty},
-            {name: dense[:, spans[name]] for name in shapes.vectors},
+            ids=ids,
+            linear=linear,
+            numbers=dense[:, [spans[name].start for name in shapes.numbers]]
+            if shapes.vectors
+            else dense,
+            histories=dict(zip(shapes.histories, lists[::2], strict=True)),
+            lengths=lengths | {name: lengths[name].clamp(min=1) for name in self.never_empty},
+            vectors={name: dense[:, spans[name]] for name in shapes.vectors},
         )
 
     @staticmethod

@@ -128,7 +128,14 @@ class WarmStart:
             places = np.arange(begin, self._offset)
             columns = pa.RecordBatch.from_arrays([arrow_array(chunk)], ["row"])
             records = MicroBatch(
-                begin, self._offset, ("log",), (begin,), None, places, columns, batch.event_ts_us
+                begin,
+                end=self._offset,
+                partitions=("log",),
+                offsets=(begin,),
+                origins=None,
+                places=places,
+                columns=columns,
+                event_ts_us=batch.event_ts_us,
             )
             yield from Prepared(records, batch).split_every(size)
 

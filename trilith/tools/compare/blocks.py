@@ -44,13 +44,13 @@ class Blocks:
 
     def part(self, begin: int, end: int) -> Blocks:
         return Blocks(
-            self.records,
-            self.weights[begin:end],
-            self.positives[begin:end],
-            self.losses[begin:end],
-            self.predictions[begin:end],
-            None if self.histograms is None else self.histograms[begin:end],
-            self.until_us[begin:end],
+            records=self.records,
+            weights=self.weights[begin:end],
+            positives=self.positives[begin:end],
+            losses=self.losses[begin:end],
+            predictions=self.predictions[begin:end],
+            histograms=None if self.histograms is None else self.histograms[begin:end],
+            until_us=self.until_us[begin:end],
         )
 
     def doubled(self) -> Blocks:
@@ -60,13 +60,13 @@ class Blocks:
             return np.add.reduceat(values, np.arange(0, len(values), 2)) if len(values) else values
 
         return Blocks(
-            2 * self.records,
-            joined(self.weights),
-            joined(self.positives),
-            joined(self.losses),
-            joined(self.predictions),
-            None if self.histograms is None else joined(self.histograms),
-            self.until_us[np.minimum(np.arange(1, len(self) + 1, 2), len(self) - 1)],
+            records=2 * self.records,
+            weights=joined(self.weights),
+            positives=joined(self.positives),
+            losses=joined(self.losses),
+            predictions=joined(self.predictions),
+            histograms=None if self.histograms is None else joined(self.histograms),
+            until_us=self.until_us[np.minimum(np.arange(1, len(self) + 1, 2), len(self) - 1)],
         )
 
 

@@ -162,7 +162,10 @@ def _loaded(trial: JobVariant) -> LoadedJob:
             f"'{section}={{kind: …}},{{kind: …}}'"
         )
         raise JobFileError(
-            [*error.problems, JobFileProblem("--vary", None, f"{section}.kind", whole)]
+            [
+                *error.problems,
+                JobFileProblem("--vary", line=None, key=f"{section}.kind", message=whole),
+            ]
         ) from error
 
 
@@ -222,4 +225,4 @@ def _text(value: Any) -> str:
 
 
 def _rejection(key: str, message: str) -> JobFileError:
-    return JobFileError([JobFileProblem("--vary", None, key, message)])
+    return JobFileError([JobFileProblem("--vary", line=None, key=key, message=message)])

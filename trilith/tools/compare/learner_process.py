@@ -149,8 +149,8 @@ class _Learners:
             streams,
             self._stops,
             self._stop,
-            self,
-            clock,
+            judge=self,
+            clock=clock,
             hashed=self._task.hashed,
             on_progress=self._report,
         )

@@ -145,7 +145,9 @@ class _Part:
         changed: threading.Condition,
     ) -> None:
         """Fork the process. `streams` maps stream numbers to (stream, this process's reader index)."""
-        self.looks = {one.number: TrialProgress(one.name, 0, True, None) for one in trials}
+        self.looks = {
+            one.number: TrialProgress(one.name, 0, is_learning=True, loss=None) for one in trials
+        }
         self.learned: Mapping[int, TrialOutcome] = {}
         self.has_ended = False
         self.pid, self._channel = server.fork()

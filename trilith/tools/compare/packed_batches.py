@@ -57,18 +57,20 @@ def pack(prepared: Prepared, columns: Sequence[str], optional: Sequence[str] = (
     records, batch, lookups = prepared.records, prepared.batch, prepared.lookups
     fids = [column.fids for column in batch.columns.values()]
     return PackedBatch(
-        replace(
+        prepared=replace(
             prepared,
             records=replace(records, columns=_NO_RECORDS),
             batch=replace(batch, columns={}),
             lookups=None,
             raw=None,
         ),
-        np.concatenate(fids) if fids else np.empty(0, np.uint64),
-        (*batch.columns,),
-        {name: c.offsets for name, c in batch.columns.items() if c.offsets is not None},
-        _wanted(records, [*columns, *(n for n in optional if n in records.columns.schema.names)]),
-        None
+        fids=np.concatenate(fids) if fids else np.empty(0, np.uint64),
+        features=(*batch.columns,),
+        offsets={name: c.offsets for name, c in batch.columns.items() if c.offsets is not None},
+        records=_wanted(
+            records, [*columns, *(n for n in optional if n in records.columns.schema.names)]
+        ),
+        lookups=None
         if lookups is None
         else {
             table: PackedLookup(one.fids, one.counts, (*one.inverse,), one.places([*one.inverse]))

@@ -53,4 +53,4 @@ def dimension(text: str) -> Dimension:
 
 
 def _rejection(key: str, message: str) -> JobFileError:
-    return JobFileError([JobFileProblem("--search", None, key, message)])
+    return JobFileError([JobFileProblem("--search", line=None, key=key, message=message)])

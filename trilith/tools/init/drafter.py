@@ -127,10 +127,10 @@ class Drafter:
             features,
             self._left_out,
             label,
-            None if dates is None else int(dates.max()),
-            item,
-            self._notes,
-            None if dates is None else int(dates.min()),
+            newest_us=None if dates is None else int(dates.max()),
+            item=item,
+            notes=self._notes,
+            oldest_us=None if dates is None else int(dates.min()),
         )
 
     def _event_time(self) -> Times | None:

@@ -213,7 +213,7 @@ def _slates(column: Profile, others: Sequence[Profile]) -> Label | None:
     is_flags = {one.lower() for one in flat} <= {"0", "1", "-1", "true", "false"}
     if _has_labeled_items(column):
         explode = _explode(column, lists) | {"label_after": flat[0][-2]}
-        return Label(column, "each item ends with its label", None, explode=explode)
+        return Label(column, "each item ends with its label", section=None, explode=explode)
     for shown in sorted(lists, key=lambda one: -len({item for row in one.lists for item in row})):
         pairs = list(zip(own, shown.lists, strict=True))
         if is_flags and column.is_list and _are_aligned(column, shown):
@@ -224,7 +224,7 @@ def _slates(column: Profile, others: Sequence[Profile]) -> Label | None:
         among = sum(item in items for clicked, items in pairs for item in clicked)
         if not is_flags and flat and among >= 0.9 * len(flat):
             explode = _explode(shown, lists) | {"positive_in": column.name}
-            return Label(column, f"the positives among {shown.name}", None, explode=explode)
+            return Label(column, f"the positives among {shown.name}", section=None, explode=explode)
     if column.is_typed_list and max(map(len, own)) > 1:
         raise InitError(
             f"{column.name} holds lists, but no other column lists these items as shown; give --label "

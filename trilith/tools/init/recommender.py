@@ -111,7 +111,7 @@ class RecommenderDrafter(Drafter):
         self._sections["model"] = model
         is_given = self._options.wants_recommender
         self._reasons["model"] = "as given" if is_given else "the log has no label"
-        return self._drafted(time, features, None, item.name)
+        return self._drafted(time, features, label=None, item=item.name)
 
     def listed_item(self) -> Profile | None:
         """Return the ID column if the data is a list of items: no column is a user, and the IDs are distinct."""
@@ -156,7 +156,9 @@ class RecommenderDrafter(Drafter):
         self._sections["model"] = {"kind": RECOMMENDER, **names, "repeats": bool(options.repeats)}
         self._reasons["model"] = "the file is a list of items"
         self._reasons["model.repeats"] = "whether clicked items may return"
-        return replace(self._drafted(None, features, None, item.name), is_catalog=True)
+        return replace(
+            self._drafted(time=None, features=features, label=None, item=item.name), is_catalog=True
+        )
 
     def _ids(self, *, are_named: bool) -> tuple[Profile, Profile]:
         given = {"user": self._options.user, "item": self._options.item}
@@ -318,7 +320,9 @@ class RecommenderDrafter(Drafter):
             if name in dropped or reason:
                 self._left_out.append(LeftOut(name, "as given" if name in dropped else str(reason)))
                 continue
-            entry = infer_feature(column, None, kinds.get(name)).entry | {"attribute_of": of}
+            entry = infer_feature(column, target=None, kind=kinds.get(name)).entry | {
+                "attribute_of": of
+            }
             entry.pop("in_requests", None)
             features.append(Feature(entry, "as given" if name in kept else "it describes the item"))
             blanks.update(column.blanks if entry["kind"] == "numeric" else ())
@@ -345,7 +349,7 @@ class RecommenderDrafter(Drafter):
 
 
 def _id_feature(column: Profile, role: str) -> Feature:
-    entry = infer_feature(column, None, "categorical").entry
+    entry = infer_feature(column, target=None, kind="categorical").entry
     entry.pop("in_requests", None)
     return Feature(entry, f"the {role}, {len(column.values):,} values")
 

@@ -83,12 +83,12 @@ class _Table:
     def current(self) -> LakeTable:
         actions: Any = pa.table(self._table.get_add_actions())
         return LakeTable(
-            sorted(self._files(actions), key=lambda file: file.path),
-            self._columns,
-            self._deleted(actions),
-            self._commits,
-            self._stored_files,
-            self._oldest_files,
+            files=sorted(self._files(actions), key=lambda file: file.path),
+            columns=self._columns,
+            deleted=self._deleted(actions),
+            commits=self._commits,
+            stored_files=self._stored_files,
+            oldest_files=self._oldest_files,
         )
 
     def _locate(self, logged: str) -> tuple[str, str, Any]:

@@ -236,12 +236,12 @@ class _Table:
                 "without it"
             )
         return Column(
-            field.name,
-            arrow,
-            stored[field.field_id],
-            field.field_id,
-            [self._column(one, stored) for one in children],
-            field.initial_default,
+            name=field.name,
+            type=arrow,
+            stored_names=stored[field.field_id],
+            field_id=field.field_id,
+            children=[self._column(one, stored) for one in children],
+            default=field.initial_default,
         )
 
     def _commits(self) -> Iterator[Commit]:

@@ -115,12 +115,12 @@ def _newest(filesystem: Any, log: str, names: list[str]) -> str:
 def _read(filesystem: Any, log: str, name: str) -> _Version:
     metadata = json.loads(metadata_text(filesystem.cat_file(f"{log}/{name}")))
     return _Version(
-        name,
-        metadata.get("table-uuid"),
-        metadata["last-updated-ms"],
-        metadata.get("current-snapshot-id"),
-        frozenset(one["snapshot-id"] for one in metadata.get("snapshots") or ()),
-        {
+        name=name,
+        table=metadata.get("table-uuid"),
+        written_ms=metadata["last-updated-ms"],
+        snapshot=metadata.get("current-snapshot-id"),
+        snapshots=frozenset(one["snapshot-id"] for one in metadata.get("snapshots") or ()),
+        earlier={
             one["metadata-file"].rpartition("/")[2]: one["timestamp-ms"]
             for one in metadata.get("metadata-log") or ()
         },
