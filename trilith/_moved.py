@@ -64,7 +64,7 @@ _TABLE = {
     ("ps.optimizers", "ps.optimizers"): "begun_state>initial_state",
     ("ps.store", "ps.block"): "fields",
     ("ps.store", "ps.store"): "differences>compatibility history>diff changed_fids>diff upkeep>maintenance",
-    ("ps.table", "ps.table"): "room>capacity",
+    ("ps.table", "ps.table"): "capacity>rows room>rows",
     ("serving", "base"): "process_channel",
     ("serving.kernels", "serving.exploration.kernels"): "normal",
     ("serving", "serving.client"): "roster>server_list service_client upstream",

@@ -382,7 +382,7 @@ class Shard:
         Another thread may load the rows at the same time.
         """
         for name, n in rows.items():
-            self.table(name).commit_memory(n)
+            self.table(name).rows.commit_memory(n)
 
     def load(self, table: str, rows: TableDelta, *, fresh: bool = False) -> None:
         """Load rows from a checkpoint's base snapshot or from one of its updates. Finish with adopt().

@@ -35,13 +35,12 @@ def state_table(
 def keep_embeddings(table: Table, fids: U64, now_s: int) -> None:
     """Give IDs their initial embeddings if they have none, and renew their TTL. Call Table.check_room() first."""
     from trilith.ps.table.arrays import as_fids, scratch
-    from trilith.ps.table.capacity import make_room
     from trilith.ps.table.kernels.keep import keep_rows
 
     table.advance_clock(now_s)
     rows, fids = table.rows, as_fids(fids[table.rows.accepted(fids)])
     if table.spec.on_full == "error":
-        make_room(rows, fids)
+        rows.make_room(fids)
     removed = rows.room_for_removals(rows.most_removals(fids.size))
     given = fids, rows.clock_s, rows.epoch, rows.capacity_rows, removed
     keep_rows(rows.arrays, rows.layout, rows.policies, *given, *scratch())

@@ -10,7 +10,6 @@ from trilith.base.arrays import for_kernel
 from trilith.base.errors import TableFullError
 from trilith.ps.kernels import delta, index
 from trilith.ps.table.arrays import as_fids, scratch
-from trilith.ps.table.capacity import make_room
 from trilith.ps.table.checks import check_rows
 
 if TYPE_CHECKING:
@@ -67,7 +66,7 @@ def upsert(
         state = state.reshape(fids.size, 0)
     check_rows(rows.spec.name, rows.layout, fids, weights, state, last_seen_s)
     fids = as_fids(fids)
-    make_room(rows, fids)
+    rows.make_room(fids)
     mixed, found = scratch()
     delta.upsert(
         rows.arrays,

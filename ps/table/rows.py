@@ -211,6 +211,24 @@ class TableRows:
             self.arrays.counters[index.REMOVED] = 0
         return int(self.arrays.counters[index.EXPIRED]) - expired
 
+    def excess_rows(self, fids: U64, clock_s: int) -> int:
+        """Return the number of expired rows that must be freed before all feature IDs can have a row.
+
+        Raises TableFullError if too few rows have expired.
+        """
+        if len(self) + fids.size <= self.capacity_rows:
+            return 0
+        missing = np.unique(fids[~self.contains(fids, clock_s)]).size
+        excess = len(self) + missing - self.capacity_rows
+        if excess > 0 and excess > self.count_overdue(clock_s):
+            raise TableFullError(self.spec.name, self.capacity_rows)
+        return max(excess, 0)
+
+    def make_room(self, fids: U64) -> None:
+        """Free expired rows if the feature IDs would not fit otherwise. Raises TableFullError."""
+        if self.excess_rows(fids, self.clock_s) > 0:
+            self.expire(self.used)
+
     def remove(self, fids: U64) -> int:
         fids = as_fids(fids)
         if not fids.size:
@@ -288,6 +306,7 @@ class TableRows:
             counters[index.LOW_MASK] = low_mask
 
     def commit_memory(self, count: int) -> None:
+        """Allocate physical memory for this many rows in advance. Loading may run concurrently."""
         lines = int(self.arrays.counters[index.N_LINES])
         commit(self.arrays.tags, lines * _LINE_BYTES)
         count = min(count, self.capacity_rows)

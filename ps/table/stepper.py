@@ -10,7 +10,6 @@ import numpy as np
 
 from trilith.base.jit.direct import compiled_for
 from trilith.ps.kernels.examples import learn_examples
-from trilith.ps.table.capacity import make_room
 from trilith.ps.table.examples import filtered_arguments
 
 if TYPE_CHECKING:
@@ -67,7 +66,7 @@ class ExampleStepper:
             self._now_s, arguments[_AT["now_s"]] = now_s, table.clock_s
         table.grow_filter()
         if rows.spec.on_full == "error":
-            make_room(rows, self._fids)
+            rows.make_room(self._fids)
         if self._removals:
             arguments[_AT["removed"]] = rows.room_for_removals(self._removals)
         arguments[_AT["salt"]], arguments[_AT["policies"]] = salt, rows.training_policies()

@@ -18,7 +18,6 @@ from trilith.ps.optimizers import FtrlProximal
 from trilith.ps.status import TableCounter, TableStats
 from trilith.ps.table import bulk
 from trilith.ps.table.arrays import FLOAT32, UINT32, as_fids, scratch
-from trilith.ps.table.capacity import excess_rows, make_room
 from trilith.ps.table.checks import check_examples, check_gradients
 from trilith.ps.table.examples import NO_KALMAN_STATE, learn_filtered, learn_stepwise
 from trilith.ps.table.kernels.keep import merge_rows
@@ -170,7 +169,7 @@ class Table:
         """Raise TableFullError if eviction is off and the IDs may not fit. Expired rows count as free."""
         rows = self._rows
         if len(rows) + fids.size > rows.capacity_rows and self.spec.on_full == "error":
-            excess_rows(rows, fids, max(now_s, rows.clock_s))
+            rows.excess_rows(fids, max(now_s, rows.clock_s))
 
     def check_examples(self, examples: ExamplePush, *, now_s: int = 0) -> None:
         """Raise ShapeError or TableFullError if the examples could not be trained on at now_s."""
@@ -189,7 +188,7 @@ class Table:
         counters = rows.arrays.counters
         is_tight = counters.item(index.LIVE) + fids.size > rows.capacity_rows
         if is_tight and self.spec.on_full == "error":
-            make_room(rows, fids)
+            rows.make_room(fids)
         admitted, rejected = counters.item(index.ADMITTED), counters.item(index.REJECTED)
         grads, counts = _flattened(gradients)
         policies = rows.training_policies()
@@ -236,7 +235,7 @@ class Table:
         """
         now_s = self._advance(now_s)
         if self.spec.on_full == "error":
-            make_room(self._rows, as_fids(examples.fids))
+            self._rows.make_room(as_fids(examples.fids))
         if self.spec.optimizer.kind == KALMAN:
             return learn_filtered(self._rows, examples, variable, beside, now_s=now_s, salt=salt)
         side_by_side = self._can_step_side_by_side and examples.distinct and examples.values is None
@@ -293,10 +292,6 @@ class Table:
     def contains(self, fids: U64) -> Bool:
         """Return a mask of the feature IDs that have an unexpired row."""
         return self._rows.contains(fids, self._rows.clock_s)
-
-    def removed_fids(self) -> U64:
-        """Return the feature IDs removed in the current sync epoch. Some may have been readmitted since."""
-        return self._rows.removed_fids()
 
     def drain_removals(self) -> U64:
         """Return removed_fids() and clear that list. Use this only if the table publishes no model updates."""
@@ -380,10 +375,6 @@ class Table:
     def reserve_rows(self, rows: int) -> None:
         """Size an empty table's index for this many rows. This has no effect on a non-empty table."""
         self._rows.reserve_rows(rows)
-
-    def commit_memory(self, rows: int) -> None:
-        """Allocate physical memory for this many rows in advance. Loading may run concurrently."""
-        self._rows.commit_memory(rows)
 
     def forget_changes(self) -> None:
         """Clear the record of which rows changed since the last model update. Raises SealInProgressError."""

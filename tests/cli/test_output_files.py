@@ -17,7 +17,7 @@ from trilith.cli.report_file import write_page
 from trilith.cluster.errors import RunError
 from trilith.ingest.log.streams import LogStreams
 from trilith.ps.store.location import is_left_behind
-from trilith.tools.report import Page
+from trilith.tools.report.page import Page
 
 INPUT = "is also an input"
 

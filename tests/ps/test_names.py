@@ -148,6 +148,6 @@ def test_names_are_evicted_with_their_rows_although_no_version_is_published() ->
         assert named(shard).keys() == rows_of(shard, 1)
         if offset % 7 == 0:
             shard.forget_removals()
-            assert shard.table("rows").removed_fids().size == 0
+            assert shard.table("rows").rows.removed_fids().size == 0
     assert shard.table("rows").stats().rows_evicted > 1_000
     assert shard.budget.fill < 1.2

@@ -135,6 +135,6 @@ def test_committing_memory_ahead_leaves_rows_as_they_are() -> None:
     before = table.pull(fids)
     # More than there is room for is no more than that.
     for rows in (0, 100, 1_000, 1 << 40):
-        table.commit_memory(rows)
+        table.rows.commit_memory(rows)
     np.testing.assert_array_equal(table.pull(fids), before)
     assert len(table) == 500

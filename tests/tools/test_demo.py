@@ -25,7 +25,7 @@ from trilith.demo.site import ClickModel, Visit
 from trilith.demo.summary import summarize
 from trilith.model.batch import Batch
 from trilith.ps.state.counters import WindowedCounters
-from trilith.tools.report import render_page
+from trilith.tools.report.page import render_page
 from trilith.worker.metrics.progress import RunProgress
 from trilith.worker.metrics.progressive import ProgressiveMetrics
 from trilith.worker.stream.micro_batch import MicroBatch

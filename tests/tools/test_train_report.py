@@ -17,8 +17,7 @@ from tests.cluster.run_progress import progress_at
 from tests.e2e.jobs import write_job
 from tests.e2e.slates import check_self_contained, spec
 from trilith.cli.app import app
-from trilith.tools.report import RunHistory
-from trilith.tools.report.run import course
+from trilith.tools.report.run import RunHistory, course
 from trilith.worker.metrics.summary import WindowSummary, summarize
 
 if TYPE_CHECKING:

@@ -306,7 +306,7 @@ def test_ids_expire_after_steps_and_their_memory_is_reused():
     assert (len(module), "126-0" in module, "125-0" in module) == (100, True, False)
     assert len(module._storage.table) <= 200
     assert len(module._storage._strings) <= 200
-    assert not module._storage.table.removed_fids().size
+    assert not module._storage.table.rows.removed_fids().size
 
 
 def test_ids_expire_in_event_time():

@@ -44,8 +44,10 @@ from trilith.job.recipe.intercept import INTERCEPT
 from trilith.job.schema.problems import did_you_mean
 from trilith.model.assembly.event_time import OffsetClock
 from trilith.serving.recommend.messages import recommend_request, similar_texts
-from trilith.tools.report import Run, render_page, run_page
 from trilith.tools.report.outcome import outcome
+from trilith.tools.report.page import render_page
+from trilith.tools.report.run import Run
+from trilith.tools.report.run_page import run_page
 from trilith.tools.stored_model import stored_checkpoint
 from trilith.worker.metrics.verdict import verdict_on
 

@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from trilith.tools.compare.findings import Findings
     from trilith.tools.compare.learner_server import LearnerServer
     from trilith.tools.compare.trials import TrialProgress
-    from trilith.tools.report import DataTable
+    from trilith.tools.report.page import DataTable
 
 # The interval between progress lines. A live panel is refreshed at every poll instead.
 _LINE_EVERY_S = 5.0

@@ -114,7 +114,7 @@ def _write(out: Path, seen: DemoResult, summary: Mapping[str, Number]) -> Path:
     import json
 
     from trilith.demo.page import demo_page
-    from trilith.tools.report import render_page
+    from trilith.tools.report.page import render_page
 
     write_output(out / "summary.json", json.dumps(summary, indent=2) + "\n")
     report = out / "report.html"

@@ -13,7 +13,7 @@ from trilith.cli.output_files import write_output
 from trilith.cli.terminal.console import console
 from trilith.tools.load.open_loop import OK
 from trilith.tools.load.page import load_page, milliseconds
-from trilith.tools.report import render_page
+from trilith.tools.report.page import render_page
 
 if TYPE_CHECKING:
     from collections.abc import Sequence

@@ -12,7 +12,7 @@ from trilith.cluster.errors import RunError
 
 if TYPE_CHECKING:
     from trilith.job.plan import Plan
-    from trilith.tools.report import Page
+    from trilith.tools.report.page import Page
     from trilith.worker.metrics.progress import RunProgress
     from trilith.worker.metrics.progressive import ProgressiveMetrics
 
@@ -44,7 +44,7 @@ class ReportFile:
         none: Write no report unless `requested` is given.
         """
         from trilith.job import load_job
-        from trilith.tools.report import RunHistory
+        from trilith.tools.report.run import RunHistory
 
         self._is_wanted = requested is not None or not none
         self._requested = requested
@@ -62,7 +62,8 @@ class ReportFile:
         import yaml
 
         from trilith.model.assembly.event_time import OffsetClock
-        from trilith.tools.report import Run, run_page
+        from trilith.tools.report.run import Run
+        from trilith.tools.report.run_page import run_page
 
         if self._document is None or metrics.is_empty:
             return
@@ -85,7 +86,7 @@ def write_page(page: Page, requested: Path | None, usual: Path) -> None:
 
     Raises RunError if `requested` is not writable. If `usual` is not writable, only prints a warning.
     """
-    from trilith.tools.report import render_page
+    from trilith.tools.report.page import render_page
 
     file = requested or usual
     try:

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING
 
 from trilith.base import formatting
 from trilith.demo.earnings import RANKINGS
-from trilith.tools.report import Tile
+from trilith.tools.report.page import Tile
 
 if TYPE_CHECKING:
     from collections.abc import Mapping

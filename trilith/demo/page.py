@@ -8,14 +8,16 @@ from typing import TYPE_CHECKING
 from trilith.demo.findings import NEXT_STEPS, findings
 from trilith.demo.job import JOB_TEXT
 from trilith.demo.plots import STALENESS_BAR_S, demo_plots
-from trilith.tools.report import DataTable, Run, Tile, freshness_tile, run_page, shown
+from trilith.tools.report.page import DataTable, Tile
+from trilith.tools.report.run import Run
+from trilith.tools.report.run_page import freshness_tile, run_page, shown
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
     from trilith.demo.run import DemoResult
     from trilith.demo.summary import Number
-    from trilith.tools.report import Page
+    from trilith.tools.report.page import Page
 
 # The largest AUC gap to the oracle that the demo should show on two cores.
 AUC_GAP_BAR = 0.01

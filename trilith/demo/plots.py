@@ -11,19 +11,9 @@ import numpy as np
 from trilith.demo.earnings import RANKINGS, Earnings
 from trilith.demo.site import SHOWN
 from trilith.demo.summary import percentile
-from trilith.tools.report import (
-    SINCE_START,
-    Band,
-    Level,
-    LineChart,
-    Plot,
-    Run,
-    Series,
-    freshness_plot,
-    latency_chart,
-    rows_plot,
-    speed_plot,
-)
+from trilith.tools.report.charts import Band, Level, LineChart, Series, latency_chart
+from trilith.tools.report.page import Plot
+from trilith.tools.report.run_plots import SINCE_START, freshness_plot, rows_plot, speed_plot
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -32,6 +22,7 @@ if TYPE_CHECKING:
     from trilith.demo.comparison import Second
     from trilith.demo.run import DemoResult
     from trilith.demo.site import TimedResponse
+    from trilith.tools.report.run import Run
     from trilith.worker.metrics.summary import MetricSummary
 
 # The p99 staleness that the demo should achieve on two cores.

@@ -130,14 +130,10 @@ class ActorWatcher:
         self._changes = self._seen = 0
         self._silent = 0
         self._members: list[WatchedActor] = []
-        self._closed = self._ending = False
+        self.is_closed = self._ending = False
         self._attention = Stopwatch(clock, _PULSE_S)
         self._polled_s = self._requested_ray_s = self._explained_s = 0.0
         self._thread = threading.Thread(target=self._run, name="watch", daemon=True)
-
-    @property
-    def is_closed(self) -> bool:
-        return self._closed
 
     @property
     def is_running(self) -> bool:
@@ -155,7 +151,7 @@ class ActorWatcher:
     def close(self) -> None:
         """Stop supervising. The actors keep running."""
         with self._changed:
-            self._closed = True
+            self.is_closed = True
             self._changed.notify_all()
         if self._thread.is_alive():
             self._thread.join(_CLOSE_S)
@@ -191,7 +187,7 @@ class ActorWatcher:
     def wait_for_change(self, timeout_s: float) -> bool:
         """Wait until a process has started or exited since the last call, or return False. For one thread only."""
         with self._changed:
-            self._changed.wait_for(lambda: self._changes != self._seen or self._closed, timeout_s)
+            self._changed.wait_for(lambda: self._changes != self._seen or self.is_closed, timeout_s)
             changed, self._seen = self._changes != self._seen, self._changes
             return changed
 
@@ -199,7 +195,7 @@ class ActorWatcher:
         """Wait until all these actors are up, and return those that are not."""
         with self._changed:
             self._changed.wait_for(
-                lambda: self._closed or all(one.process is not None for one in members), timeout_s
+                lambda: self.is_closed or all(one.process is not None for one in members), timeout_s
             )
             return [one for one in members if one.process is None]
 
@@ -207,11 +203,11 @@ class ActorWatcher:
         """Wait until all these actors are down. Return False on timeout."""
         with self._changed:
             return self._changed.wait_for(
-                lambda: self._closed or all(one.process is None for one in members), timeout_s
+                lambda: self.is_closed or all(one.process is None for one in members), timeout_s
             )
 
     def _run(self) -> None:
-        while not self._closed:
+        while not self.is_closed:
             with self._changed:
                 members = list(self._members)
             try:
@@ -266,7 +262,7 @@ class ActorWatcher:
 
     def _pause(self) -> None:
         with self._changed:
-            self._changed.wait_for(lambda: self._closed, _ROUND_S)
+            self._changed.wait_for(lambda: self.is_closed, _ROUND_S)
 
     def _begin(self, member: WatchedActor, polled_s: float) -> None:
         """Get or create the Ray actor, and start the calls that detect its exit (stay) and its start (hello).

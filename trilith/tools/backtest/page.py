@@ -8,8 +8,9 @@ from trilith.base import formatting
 from trilith.base.units import format_duration
 from trilith.tools.backtest.methods import BaseRate
 from trilith.tools.compare.page import signed
-from trilith.tools.report import DataTable, Level, LineChart, Page, Plot, Series, Tile
+from trilith.tools.report.charts import Level, LineChart, Series
 from trilith.tools.report.intervals import ConfidenceInterval, interval_chart
+from trilith.tools.report.page import DataTable, Page, Plot, Tile
 from trilith.worker.metrics.verdict import Verdict
 
 if TYPE_CHECKING:

@@ -9,9 +9,9 @@ import numpy as np
 from trilith.base import formatting
 from trilith.model.assembly.event_time import OffsetClock
 from trilith.tools.compare.blocks import aligned
-from trilith.tools.report import DataTable, LineChart, Page, Plot, Series, Tile
-from trilith.tools.report.charts import Level
+from trilith.tools.report.charts import Level, LineChart, Series
 from trilith.tools.report.intervals import MOST_INTERVALS, ConfidenceInterval, interval_chart
+from trilith.tools.report.page import DataTable, Page, Plot, Tile
 from trilith.worker.metrics.verdict import Verdict
 
 if TYPE_CHECKING:

@@ -8,16 +8,9 @@ import numpy as np
 
 from trilith.base import formatting
 from trilith.tools.load.open_loop import OK
-from trilith.tools.report import (
-    SINCE_START,
-    LineChart,
-    Page,
-    Plot,
-    Series,
-    Tile,
-    latency_chart,
-    line_chart,
-)
+from trilith.tools.report.charts import LineChart, Series, latency_chart, line_chart
+from trilith.tools.report.page import Page, Plot, Tile
+from trilith.tools.report.run_plots import SINCE_START
 from trilith.worker.metrics.verdict import Verdict
 
 if TYPE_CHECKING:
