@@ -269,7 +269,7 @@ class ShardServer(ShardAccess):
         return found.summary(self._limits.rollback_bytes)
 
     def tables(self) -> list[TableStatus]:
-        return self._holding("its tables").look(lambda shard: inspection.table_statuses([shard]))
+        return self._holding("its tables").look(inspection.table_statuses)
 
     def inspect_fid(self, fid: int, table: str | None) -> list[InspectedRow]:
         """Look up a feature ID, or return [] if another shard owns it. See ps.shard.inspection for errors."""
@@ -277,18 +277,13 @@ class ShardServer(ShardAccess):
         bucket = int(bucket_of(np.array([fid], dtype=np.uint64))[0])
         if int(even_shard_map(held.shards)[bucket]) != held.number:
             return []
-        rows = held.look(lambda shard: inspection.inspect_fid([shard], fid, table))
-        return [replace(row, shard=held.number) for row in rows]
+        return held.look(lambda shard: inspection.inspect_fid(shard, fid, table))
 
     def inspect_slot(
         self, slot: int, table: str | None, rows: int, order: RowOrder = "seen"
     ) -> list[InspectedSlot]:
         held = self._holding("inspecting a slot")
-        found = held.look(lambda shard: inspection.inspect_slot([shard], slot, table, rows, order))
-        return [
-            replace(one, examples=[replace(row, shard=held.number) for row in one.examples])
-            for one in found
-        ]
+        return held.look(lambda shard: inspection.inspect_slot(shard, slot, table, rows, order))
 
     def expire(self, term: int, *, dry_run: bool = False) -> Mapping[str, int]:
         self._obey(term)

@@ -1,4 +1,4 @@
-"""Inspect the tables, slots and feature IDs that shards hold, for admin commands."""
+"""Inspect the tables, slots and feature IDs that a shard holds, for admin commands."""
 
 from __future__ import annotations
 
@@ -8,20 +8,17 @@ from typing import TYPE_CHECKING
 import numpy as np
 
 from trilith.base.errors import SpecError, UnknownTableError
-from trilith.base.metrics import summed
 from trilith.base.units import format_duration
 from trilith.ps.admission import AdmitAfter, AdmitWithProbability
 from trilith.ps.block.row_order import first_rows, order_key
 from trilith.ps.features import named_settings
 from trilith.ps.kernels.layout import row_layout
-from trilith.ps.shard.buckets import bucket_of, even_shard_map
+from trilith.ps.shard.buckets import bucket_of
 from trilith.ps.state.counters import WindowedCounters, decode_counters
 from trilith.ps.state.names import decoded_names, name_tables_in
-from trilith.ps.status import InspectedRow, InspectedSlot, TableStats, TableStatus
+from trilith.ps.status import InspectedRow, InspectedSlot, TableStatus
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
-
     from trilith.ps.block.row_order import RowOrder
     from trilith.ps.merge_rules import MergeRule
     from trilith.ps.optimizers import Optimizer
@@ -33,29 +30,29 @@ _WORD_BYTES = 4
 _SLOT_BITS = 48
 
 
-def table_statuses(shards: Sequence[Shard]) -> list[TableStatus]:
-    """Return the status of every table, summed over all shards."""
-    return [_table_status(spec, shards) for spec in shards[0].spec.tables]
+def table_statuses(shard: Shard) -> list[TableStatus]:
+    """Return the status of each of the shard's tables."""
+    return [_table_status(spec, shard) for spec in shard.spec.tables]
 
 
-def inspect_fid(shards: Sequence[Shard], fid: int, table: str | None) -> list[InspectedRow]:
+def inspect_fid(shard: Shard, fid: int, table: str | None) -> list[InspectedRow]:
     """Look up a feature ID in the named table, or else in every table that has the ID's slot.
 
     Raises UnknownTableError, or SpecError if no table has the slot.
     """
-    specs = _tables_of(shards, fid >> _SLOT_BITS, table)
-    return [_inspected_row(shards, spec, fid) for spec in specs]
+    specs = _tables_of(shard, fid >> _SLOT_BITS, table)
+    return [_inspected_row(shard, spec, fid) for spec in specs]
 
 
 def inspect_slot(
-    shards: Sequence[Shard], slot: int, table: str | None, rows: int, order: RowOrder = "seen"
+    shard: Shard, slot: int, table: str | None, rows: int, order: RowOrder = "seen"
 ) -> list[InspectedSlot]:
     """Summarize a slot and list its first rows, in the named table or else in every table that has it.
 
     This scans the whole table. Raises UnknownTableError, or SpecError if no table has the slot.
     """
     return [
-        _inspected_slot(shards, spec, slot, rows, order) for spec in _tables_of(shards, slot, table)
+        _inspected_slot(shard, spec, slot, rows, order) for spec in _tables_of(shard, slot, table)
     ]
 
 
@@ -74,8 +71,8 @@ def slot_settings(policy: SlotPolicy) -> str:
     return ", ".join(parts)
 
 
-def _tables_of(shards: Sequence[Shard], slot: int, table: str | None) -> list[TableSpec]:
-    specs = shards[0].spec.tables
+def _tables_of(shard: Shard, slot: int, table: str | None) -> list[TableSpec]:
+    specs = shard.spec.tables
     if table is not None:
         found = [spec for spec in specs if spec.name == table]
         if not found:
@@ -91,9 +88,9 @@ def _tables_of(shards: Sequence[Shard], slot: int, table: str | None) -> list[Ta
     return found
 
 
-def _table_status(spec: TableSpec, shards: Sequence[Shard]) -> TableStatus:
-    stats = [shard.table(spec.name).stats() for shard in shards]
-    features = shards[0].spec.features
+def _table_status(spec: TableSpec, shard: Shard) -> TableStatus:
+    stats = shard.table(spec.name).stats()
+    features = shard.spec.features
     initializer = spec.initializer
     return TableStatus(
         name=spec.name,
@@ -104,9 +101,9 @@ def _table_status(spec: TableSpec, shards: Sequence[Shard]) -> TableStatus:
         if initializer.kind == "zeros"
         else f"{initializer.kind} {initializer.scale:g}",
         row_bytes=row_layout(spec.width, spec.state_width).stride * _WORD_BYTES,
-        rows_by_shard=[one.rows for one in stats],
-        capacity_rows=None if spec.capacity_rows is None else spec.capacity_rows * len(shards),
-        **asdict(summed(TableStats, stats)),
+        rows_by_shard=[stats.rows],
+        capacity_rows=spec.capacity_rows,
+        **asdict(stats),
         slots={
             policy.slot: named_settings(features, spec.name, policy.slot, slot_settings(policy))
             for policy in spec.slots
@@ -118,11 +115,9 @@ def _policy(spec: TableSpec, slot: int) -> SlotPolicy | None:
     return next((policy for policy in spec.slots if policy.slot == slot), None)
 
 
-def _inspected_row(shards: Sequence[Shard], spec: TableSpec, fid: int) -> InspectedRow:
+def _inspected_row(shard: Shard, spec: TableSpec, fid: int) -> InspectedRow:
     fids = np.array([fid], dtype=np.uint64)
-    bucket = int(bucket_of(fids)[0])
-    shard = int(even_shard_map(len(shards))[bucket])
-    table = shards[shard].table(spec.name)
+    table = shard.table(spec.name)
     row, slot = table.inspect(fid), fid >> _SLOT_BITS
     policy = _policy(spec, slot)
     ttl_s = None if policy is None else policy.ttl_s
@@ -130,16 +125,16 @@ def _inspected_row(shards: Sequence[Shard], spec: TableSpec, fid: int) -> Inspec
         table=spec.name,
         fid=fid,
         slot=slot,
-        shard=shard,
-        bucket=bucket,
+        shard=shard.spec.shard,
+        bucket=int(bucket_of(fids)[0]),
         present=row is not None,
         last_seen_s=None if row is None else row.last_seen_s,
         expires_s=None if row is None or ttl_s is None else row.last_seen_s + ttl_s,
         weights=(table.pull(fids)[0] if row is None else row.weights).tolist(),
         state=[] if row is None else row.state.tolist(),
         occurrences=table.admission.count(fid),
-        name=_name_of(shards[shard], fid),
-        counted=_counted_of(shards[shard], fid),
+        name=_name_of(shard, fid),
+        counted=_counted_of(shard, fid),
     )
 
 
@@ -162,33 +157,26 @@ def _counted_of(shard: Shard, fid: int) -> str | None:
 
 
 def _inspected_slot(
-    shards: Sequence[Shard], spec: TableSpec, slot: int, rows: int, order: RowOrder
+    shard: Shard, spec: TableSpec, slot: int, rows: int, order: RowOrder
 ) -> InspectedSlot:
     policy = _policy(spec, slot)
-    seen_s: list[int] = []
-    count = 0
-    examples: list[InspectedRow] = []
-    for shard in shards:
-        stored = shard.table(spec.name).export()
-        here = np.flatnonzero(stored.fids >> np.uint64(_SLOT_BITS) == slot)
-        if here.size:
-            count += here.size
-            last_seen_s = stored.last_seen_s[here]
-            seen_s += [int(last_seen_s.min()), int(last_seen_s.max())]
-            first = stored.fids[first_rows(stored, here, order, rows)]
-            examples += [_inspected_row(shards, spec, fid) for fid in first.tolist()]
+    stored = shard.table(spec.name).export()
+    here = np.flatnonzero(stored.fids >> np.uint64(_SLOT_BITS) == slot)
+    seen_s = stored.last_seen_s[here]
+    first = stored.fids[first_rows(stored, here, order, rows)].tolist() if here.size else []
+    examples = [_inspected_row(shard, spec, fid) for fid in first]
     return InspectedSlot(
         table=spec.name,
         slot=slot,
         settings=named_settings(
-            shards[0].spec.features,
+            shard.spec.features,
             spec.name,
             slot,
             "default settings" if policy is None else slot_settings(policy),
         ),
-        rows=count,
-        oldest_seen_s=min(seen_s, default=None),
-        newest_seen_s=max(seen_s, default=None),
+        rows=here.size,
+        oldest_seen_s=int(seen_s.min()) if here.size else None,
+        newest_seen_s=int(seen_s.max()) if here.size else None,
         examples=sorted(examples, key=lambda row: order_key(row, order))[:rows],
     )
 
