@@ -61,7 +61,8 @@ class Optimizer:
     is_elementwise: ClassVar[bool] = False
 
     def __post_init__(self) -> None:
-        for name, (least, most, advice) in _ranges(type(self)):
+        optimizer: type = type(self)
+        for name, (least, most, advice) in _ranges(optimizer):
             if not least <= (value := getattr(self, name)) <= most:
                 raise SpecError(f"{self.name}: {name} is {value!r}; set it {advice}")
 

@@ -55,12 +55,12 @@ def exit_codes(subject: str, *, as_json: bool = False) -> Iterator[None]:
     from trilith.serving.errors import BadRequestError, RequestRefusedError
 
     # The first match applies. Scripts rely on these codes, which do not follow the groups of errors.
-    codes = (
+    codes: tuple[tuple[tuple[type[Exception], ...], Exit], ...] = (
         ((JobFileError, FeatureError, BadRequestError, RequestRefusedError), Exit.USAGE),
         ((errors.SpecError, errors.IncompatibleModelError, errors.NoStoreError), Exit.USAGE),
         ((SourceError, SourceSpecError), Exit.SOURCE),
         ((UnsavedError, errors.StoreError), Exit.UNSAVED),
-        (UnusableDataError, Exit.UNUSABLE),
+        ((UnusableDataError,), Exit.UNUSABLE),
     )
     try:
         yield
