@@ -43,8 +43,8 @@ if TYPE_CHECKING:
     from pathlib import Path
 
     from trilith.base.arrays import U64
-    from trilith.cluster.coordinator.checkpoint_store import CheckpointStore
     from trilith.cluster.coordinator.checkpoints import Checkpoints
+    from trilith.engine.checkpoint_store import CheckpointStore
     from trilith.model.model import Model
 
 DIM = 16

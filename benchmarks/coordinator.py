@@ -139,7 +139,7 @@ def wait_until_running(handle: Any, workers: int) -> str:
 def measure(folder: Path, workers: int, shards: int, seconds: float) -> Figures:
     """Run the simulated job, and return the coordinator's usage per second. Needs a connection to Ray."""
     job, clock, stop = write_job(folder, workers, shards), SystemClock(), threading.Event()
-    plan, began_s = job.plan(source=True), time.time()
+    plan, began_s = job.plan(), time.time()
     crowd = ray.remote(num_cpus=0, max_concurrency=10_000)(Crowd).remote(job, began_s)
     ray.get(crowd.call.remote("worker-0", "hello"))
     given = (crowd, job, DataAccess.draw(clock, encrypt=False), ResumeSpec(), None, 0)

@@ -10,6 +10,8 @@ from __future__ import annotations
 
 import os
 
+from trilith.job.opening.checkpoint import open_checkpoint
+
 os.environ.setdefault("OPENBLAS_NUM_THREADS", "1")
 
 import tempfile
@@ -25,7 +27,6 @@ from trilith.cluster.fleet.local.run import LocalRun
 from trilith.ps.store.settings import StoreSection
 from trilith.ps.table.spec import ServedAs
 from trilith.serving.replica.row_store import ServingTable
-from trilith.tools.stored_model import load_stored_model
 from trilith.worker.metrics.auc import exact_auc
 
 if TYPE_CHECKING:
@@ -58,7 +59,7 @@ def served_as(plan: Plan, encoding: ServedAs) -> Plan:
         replace(one, tables=tuple(replace(table, served_as=encoding) for table in one.tables))
         for one in plan.shards
     )
-    return replace(plan, shards=shards, fit_model=None)
+    return replace(plan, shards=shards, builder=None)
 
 
 def run(model: str, learned: int, metrics: Figures) -> None:
@@ -68,12 +69,12 @@ def run(model: str, learned: int, metrics: Figures) -> None:
         plan = replace(plan_of(model, learned), store=StoreSection(folder))
         with LocalRun(plan, clock=clock, serve=False) as trained:
             trained.run()
-        plan = load_stored_model(plan, None, clock, notify).plan
+        plan = replace(plan, **vars(open_checkpoint(plan, folder, None, notify).spec))
         batches = list(later(plan, learned))
         labels = np.concatenate([batch.labels for batch in batches if batch.labels is not None])
         for encoding in get_args(ServedAs):
             there = served_as(plan, encoding)
-            predictor = load_stored_model(there, None, clock, notify).predictor(clock)
+            predictor = open_checkpoint(there, folder, None, notify).predictor(clock)
             found = np.concatenate([predictor.predict_batch(one).probabilities for one in batches])
             likely = np.clip(np.where(labels == 1, found, 1 - found).astype(np.float64), 1e-15, 1)
             table = ServingTable(there.shards[0].tables[0], 0)

@@ -24,7 +24,6 @@ from benchmarks.harness import finish, median, notify, parse_options
 from benchmarks.recommender import log_of
 from trilith.base.clock import SystemClock
 from trilith.serving.config import ImpressionSettings
-from trilith.serving.predict.predictor import Predictor
 from trilith.serving.recommend.messages import recommend_request
 from trilith.serving.replica.served_blocks import replica_of
 from trilith.serving.server.handlers import ModelHandlers
@@ -33,7 +32,7 @@ from trilith.serving.server.metrics import ServingMetrics
 
 if TYPE_CHECKING:
     from benchmarks.harness import Figures
-    from trilith.api.inline.engine import InlineEngine
+    from trilith.engine.engine import Engine
 
 _SMALL, _EVENTS_PER_USER, _MEASURED_USERS, _ROUNDS = 10_000, 5, 200, 9
 
@@ -46,7 +45,7 @@ class _Caller:
         return None
 
 
-def _engine(model: trilith.Model) -> InlineEngine:
+def _engine(model: trilith.Model) -> Engine:
     return model._engine("the benchmark")  # noqa: SLF001
 
 
@@ -82,10 +81,10 @@ def request_us(items: int, users: int) -> Figures:
         recommend_request({"user": user}, 10, None, None) for user in range(_MEASURED_USERS)
     ]
 
-    def timed(engine: InlineEngine, *, logs: bool) -> float:
+    def timed(engine: Engine, *, logs: bool) -> float:
         sink = ImpressionSink(ImpressionSettings(item="item"), lambda _: None)
         log = ImpressionLog(sink, metrics) if logs else None
-        predictor = Predictor(engine.plan.examples.features, engine.plan.make_model, replica, clock)
+        predictor = engine.spec.predictor(replica, clock)
         handlers: Any = ModelHandlers(predictor, metrics, clock, 10_000, impressions=log)
         handlers.warm_up_model()
         began_s = time.process_time()

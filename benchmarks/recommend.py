@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import os
 
+from trilith.job.planner import configure
 from trilith.model.features.enricher import Examples
 
 os.environ.setdefault("OPENBLAS_NUM_THREADS", "1")
@@ -31,12 +32,9 @@ from benchmarks.harness import finish, median, notify, parse_options, seconds
 from trilith.base.clock import SystemClock
 from trilith.base.switching import SWITCH_INTERVAL_S
 from trilith.job import parse_job
-from trilith.job.opening.source import NoSource
-from trilith.job.planner import resolve
 from trilith.ps.block.block import TableDelta
 from trilith.ps.shard.shard import Shard
 from trilith.ps.state.names import encoded_names
-from trilith.serving.predict.predictor import Predictor
 from trilith.serving.recommend.approximate import IvfIndex
 from trilith.serving.recommend.catalog import ItemCatalog
 from trilith.serving.recommend.factors import ItemFactors
@@ -106,7 +104,7 @@ class Shop:
             "model": {"kind": "fm", "dim": DIM},
             "serve": {"recommend": {"item": "item", "shortlist": shortlist}},
         }
-        plan, clock = resolve(parse_job(json.dumps(job)), source=NoSource()), SystemClock()
+        plan, clock = configure(parse_job(json.dumps(job))), SystemClock()
         self._examples, self._shard, self._rng = (
             plan.examples,
             Shard(plan.shards[0]),
@@ -120,7 +118,7 @@ class Shop:
         )
         for begin in range(0, n, _AT_ONCE):
             self.show(np.arange(begin, min(begin + _AT_ONCE, n)))
-        predictor = Predictor(plan.examples.features, plan.make_model, self._replica, clock)
+        predictor = plan.predictor(self._replica, clock)
         self._answers = ModelHandlers(
             predictor, ServingMetrics(self._replica), clock, 10_000, recommend=plan.serve.recommend
         )

@@ -28,10 +28,10 @@ import pyarrow.parquet as pq
 
 from benchmarks.harness import finish, median, medians, notify, parse_options, rss_bytes, seconds
 from benchmarks.served_job import serving
-from trilith.api.inline.engine import InlineEngine
 from trilith.base.clock import SystemClock
 from trilith.base.switching import SWITCH_INTERVAL_S
 from trilith.cluster.fleet.local.run import LocalRun
+from trilith.engine.engine import Engine
 from trilith.job import load_job
 from trilith.job.planner import resolve
 from trilith.job.warmup import warm_up
@@ -130,7 +130,7 @@ def _has_reached(client: PredictClient, call: Callable[..., Any], event_ts_us: i
 def sync_bytes(job: Path, batches: int) -> Figures:
     """Return the bytes that a replica receives per event, with a model version after every `batches` batches."""
     plan = resolve(load_job(job))
-    engine, sizes, calls = InlineEngine(plan, SystemClock()), [], itertools.count(1)
+    engine, sizes, calls = Engine(plan, SystemClock()), [], itertools.count(1)
 
     def publish() -> None:
         if next(calls) % batches == 0:

@@ -21,7 +21,6 @@ from trilith.base.clock import SystemClock
 from trilith.base.errors import JobBusyError, PsError
 from trilith.base.fingerprint import code_fingerprint
 from trilith.cluster.coordinator.pace import beat_s
-from trilith.cluster.coordinator.stream_state import state_in
 from trilith.cluster.fleet.ray import ray_fleet, watch
 from trilith.cluster.fleet.ray.coordination import ActorCoordination
 from trilith.cluster.fleet.ray.coordinator import CoordinatorActor
@@ -38,7 +37,7 @@ from trilith.worker.heartbeat_thread import HeartbeatThread, WorkerIdentity
 from trilith.worker.learner_factory import WorkerSettings
 from trilith.worker.metrics.heads import new_metrics
 from trilith.worker.stages import Stages
-from trilith.worker.state import WorkerState
+from trilith.worker.state import WorkerState, state_in
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -232,7 +231,7 @@ class Crowd:
     """One async Ray actor that answers the coordinator's calls to all shard servers, workers and replicas."""
 
     def __init__(self, job: Any, began_s: float) -> None:
-        self._plan = plan = job.plan(source=True)
+        self._plan = plan = job.plan()
         self._began_s = began_s
         self._threads = ThreadPoolExecutor(8)
         self._servers = {

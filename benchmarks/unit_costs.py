@@ -88,7 +88,7 @@ class _Shards:
     current: _Shards | None = None
 
     def __init__(self, job: JobText) -> None:
-        plan = job.plan(source=False)
+        plan = job.config()
         assert plan.store is not None  # noqa: S101  # the job has one
         self._location = open_location(plan.store.url)
         self._stack = ExitStack()
@@ -261,7 +261,7 @@ def _data_path(folder: Path, batches: int, counts: tuple[int, ...]) -> dict[str,
     with ProcessPoolExecutor(1, multiprocessing.get_context("spawn")) as child:
         for shards in counts:
             job = JobText.read(folder / "job.yaml", spread=ProcessCounts(shards=shards))
-            addresses, plan = child.submit(_start, job).result(), job.plan(source=True)
+            addresses, plan = child.submit(_start, job).result(), job.plan()
             leaders = tuple(Leader(shard, at, 1) for shard, at in enumerate(addresses))
             train = partial(_train, plan, leaders, child, batches)
             by_shards[shards] = found = train()

@@ -10,8 +10,7 @@ import numpy as np
 
 from trilith.base.clock import SystemClock
 from trilith.job import parse_job
-from trilith.job.opening.source import NoSource
-from trilith.job.planner import resolve
+from trilith.job.spec_builder import build_spec
 from trilith.model.assembly.assemble import concatenated
 from trilith.model.batch import Batch, Inputs
 from trilith.model.features.lookup import LookupBuilder
@@ -50,7 +49,7 @@ class OnlineModel:
     def __init__(self, bases: FrozenBases | None = None, **job: Any) -> None:
         """bases: what it learns over; None: nothing. job: sections of a job file; features, model and label at least."""
         settings = {"job": "experiment", "source": {"format": "synthetic", "records": 1}, **job}
-        plan = resolve(parse_job(json.dumps(settings)), source=NoSource())
+        plan = build_spec(parse_job(json.dumps(settings)))
         self._examples = plan.examples
         layout = self.layout = plan.examples.features.layout
 

@@ -22,9 +22,9 @@ if TYPE_CHECKING:
     from trilith.api.errors import DataWarning as DataWarning
     from trilith.api.errors import NotFittedError as NotFittedError
     from trilith.api.job import Job as Job
+    from trilith.api.loading import load as load
     from trilith.api.loop import Loop as Loop
     from trilith.api.model import Model as Model
-    from trilith.api.model import load as load
     from trilith.base.errors import ArgumentError as ArgumentError
     from trilith.base.errors import DataError as DataError
     from trilith.base.errors import IncompatibleModelError as IncompatibleModelError

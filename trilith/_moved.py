@@ -46,6 +46,10 @@ _TABLE = {
     "open_source>source open_stages>stages resolve_access>access resolve_base>base resolve_guard>guard "
     "resolve_runtime>runtime resolve_served>served resolve_serving>serving",
     ("job", "job.data_notes"): "data_facts label_leakage",
+    ("job.opening", "job.opening"): "checkpoint_model>checkpoint",
+    ("tools", "job.opening"): "stored_model>checkpoint",
+    ("api.inline", "engine"): "engine original_ids past_tables",
+    ("cluster.coordinator", "engine"): "checkpoint_store warm_start",
     ("tools", ""): "demo",
     ("tools", "api"): "inline",
     ("model", "model"): "listed_texts>list_parsing written_numbers>formatted_numbers",

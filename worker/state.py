@@ -20,6 +20,7 @@ from trilith.worker.quarantine import QuarantineState
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
+    from trilith.ps.store.manifest import Manifest
     from trilith.ps.stream import Positions
 
 _VERSION = 1
@@ -158,3 +159,11 @@ def _quarantine(found: Mapping[str, Any]) -> QuarantineState:
 
 def _counts(found: Mapping[str, Any]) -> dict[str, int]:
     return {str(name): int(count) for name, count in dict(found).items()}
+
+
+def state_in(manifest: Manifest) -> WorkerState | None:
+    """Return a checkpoint's worker state, or None if it is missing or unreadable."""
+    try:
+        return WorkerState.decode(manifest.worker) if manifest.worker else None
+    except WorkerStateError:
+        return None

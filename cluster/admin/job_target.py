@@ -28,7 +28,6 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
     from contextlib import AbstractContextManager
 
-    from trilith.cluster.coordinator.checkpoint_store import CheckpointStore
     from trilith.cluster.coordinator.coordinator import Coordinator
     from trilith.cluster.coordinator.operation_tracker import RunningOperation, WaitReporter
     from trilith.cluster.coordinator.operations.guard import PublishingGuard
@@ -45,6 +44,7 @@ if TYPE_CHECKING:
         ScaleReport,
         ServedModel,
     )
+    from trilith.engine.checkpoint_store import CheckpointStore
     from trilith.ps.block.row_order import RowOrder
     from trilith.ps.status import InspectedRow, InspectedSlot, TableStatus
     from trilith.ps.store.manifest import Skips

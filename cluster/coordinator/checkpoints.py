@@ -20,18 +20,18 @@ from trilith.base.errors import (
 from trilith.cluster.coordinator.leaders import while_progressing
 from trilith.cluster.coordinator.operation_tracker import NO_REPORTER
 from trilith.cluster.coordinator.pace import beat_s, is_slowed
-from trilith.cluster.coordinator.stream_state import state_in
 from trilith.ingest.sources.passes import name_in_source
 from trilith.ps.store.writer import WrittenEpoch
+from trilith.worker.state import state_in
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping
     from contextlib import AbstractContextManager
 
-    from trilith.cluster.coordinator.checkpoint_store import CheckpointStore
     from trilith.cluster.coordinator.context import CoordinatorContext
     from trilith.cluster.coordinator.leaders import ShardLeader
     from trilith.cluster.coordinator.operation_tracker import WaitReporter
+    from trilith.engine.checkpoint_store import CheckpointStore
     from trilith.ps.block.block import Block
     from trilith.ps.server.port import SavedBlock
     from trilith.ps.store.manifest import Manifest, Skips

@@ -32,28 +32,25 @@ from trilith.cluster.coordinator.model_choice import ModelChoice
 from trilith.cluster.coordinator.operation_tracker import Operations
 from trilith.cluster.coordinator.ownership import Ownership, Partitions
 from trilith.cluster.coordinator.parallelism import Parallelism
-from trilith.cluster.coordinator.recovery import Recovery, fit_plan, recover, with_pinned_encoders
+from trilith.cluster.coordinator.recovery import Recovery, fit_plan, recover
 from trilith.cluster.coordinator.schedule import Schedule
 from trilith.cluster.coordinator.standbys import Standbys
 from trilith.cluster.coordinator.store import NoStore
-from trilith.cluster.coordinator.stream_state import (
-    reset_metrics_notes,
-    state_in,
-    uneven_partitions,
-)
+from trilith.cluster.coordinator.stream_state import reset_metrics_notes, uneven_partitions
 from trilith.cluster.coordinator.supervisor import Supervisor
 from trilith.cluster.coordinator.training_state import TrainingState
 from trilith.job.recipe.delay import waiting_folder
 from trilith.ps.store.resume import ResumeSpec
 from trilith.ps.store.retired import with_retired
+from trilith.worker.state import state_in
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
     from trilith.base.clock import Clock
-    from trilith.cluster.coordinator.checkpoint_store import CheckpointStore
     from trilith.cluster.coordinator.fleet import Fleet
-    from trilith.cluster.coordinator.warm_start import WarmStart
+    from trilith.engine.checkpoint_store import CheckpointStore
+    from trilith.engine.warm_start import WarmStart
     from trilith.job.plan import Plan
     from trilith.ps.net.routing_table import RoutingTable
     from trilith.ps.store.manifest import Manifest
@@ -94,19 +91,19 @@ class Coordinator:
         2. Choose the checkpoint to resume from, rejecting an incompatible store, or write the warm start.
         3. Commit that checkpoint as the newest, unless it already is.
 
-        A crash between steps leaves at most unreferenced base snapshots. `plan.source` must be open.
+        A crash between steps leaves at most unreferenced base snapshots.
         resume_from: Applies only to a fresh start. is_current: See ps.store.lease.acquire_lease.
         is_replaced: Whether another coordinator is started if this one dies.
         Raises StoreInUseError, IncompatibleModelError, NoCheckpointError, SpecError, StoreUnavailableError.
         """
         store: CheckpointStore | NoStore = NoStore()
-        plan = with_pinned_encoders(plan) if plan.store is None else plan
+        plan = plan.with_pinned_encoders() if plan.store is None else plan
         recovery = Recovery(plan.shards)
         changes: tuple[str, ...] = ()
         start: WarmStart | None = None
         partitions = self._partitions = Partitions(plan.source, notify)
         if plan.store is not None:
-            from trilith.cluster.coordinator.checkpoint_store import CheckpointStore
+            from trilith.engine.checkpoint_store import CheckpointStore
 
             store = CheckpointStore(  # 1
                 plan.name,
@@ -123,11 +120,8 @@ class Coordinator:
                 wanted = resume_from or ResumeSpec()
                 with store.reading() as catalog:
                     fitted = fit_plan(plan, catalog, ResumeSpec() if successor else wanted)
-                plan, changes, start = (
-                    with_pinned_encoders(fitted.plan),
-                    fitted.changes,
-                    fitted.start,
-                )
+                plan = fitted.plan.with_pinned_encoders()
+                changes, start = fitted.changes, fitted.start
                 recovery = recover(plan, store, wanted, successor=successor, start=start)  # 2
                 if plan.definition is not None and not successor:
                     store.keep_definition(plan.definition)

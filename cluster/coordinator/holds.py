@@ -19,10 +19,10 @@ from trilith.ps.store.snapshots import create_snapshot, delete_snapshot
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from trilith.cluster.coordinator.checkpoint_store import CheckpointStore
     from trilith.cluster.coordinator.checkpoints import Checkpoints
     from trilith.cluster.coordinator.context import CoordinatorContext
     from trilith.cluster.coordinator.model_choice import ModelChoice
+    from trilith.engine.checkpoint_store import CheckpointStore
     from trilith.ps.block.block import Cursor
     from trilith.serving.server.served_models import FollowedModel
 

@@ -8,7 +8,7 @@ import numpy as np
 
 from trilith.base.errors import PsError
 from trilith.cluster.coordinator.reports import ModelScore
-from trilith.cluster.coordinator.stream_state import metrics_of, state_in
+from trilith.cluster.coordinator.stream_state import metrics_of
 from trilith.ps.store.catalog import CheckpointCatalog
 from trilith.ps.store.opening import open_location
 from trilith.worker.errors import MetricsError
@@ -16,6 +16,7 @@ from trilith.worker.metrics.jackknife import margin_of, sums_without_each
 from trilith.worker.metrics.progressive import ProgressiveMetrics
 from trilith.worker.metrics.spec import MetricsSpec
 from trilith.worker.metrics.summary import together
+from trilith.worker.state import state_in
 
 if TYPE_CHECKING:
     from collections.abc import Mapping

@@ -3,21 +3,20 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Generic
 
-from trilith.job.plan import TrainedModel
-from trilith.model.features.vector import EncodedText
+from trilith.job.model_spec import TrainedModel
+from trilith.job.plan import AnyConfig
 from trilith.ps.features import describe_changes
 from trilith.ps.store.catalog import CheckpointCatalog
-from trilith.ps.store.description import describe
 from trilith.ps.store.opening import open_location
 from trilith.ps.store.resume import Restorer, ResumeSpec
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
-    from trilith.cluster.coordinator.checkpoint_store import CheckpointStore
-    from trilith.cluster.coordinator.warm_start import WarmStart
+    from trilith.engine.checkpoint_store import CheckpointStore
+    from trilith.engine.warm_start import WarmStart
     from trilith.job.plan import Plan
     from trilith.ps.shard.spec import ShardSpec
     from trilith.ps.store.manifest import Manifest, ShardChain
@@ -45,16 +44,18 @@ class Recovery:
 
 
 @dataclass(frozen=True, slots=True)
-class FittedPlan:
+class FittedPlan(Generic[AnyConfig]):
     """A job configuration adapted to a checkpoint, with messages about changed features and any warm start."""
 
-    plan: Plan
+    plan: AnyConfig
     changes: tuple[str, ...] = ()
     start: WarmStart | None = None
     rows: Mapping[str, int] | None = None  # of each table in the checkpoint
 
 
-def fit_plan(plan: Plan, catalog: CheckpointCatalog, wanted: ResumeSpec) -> FittedPlan:
+def fit_plan(
+    plan: AnyConfig, catalog: CheckpointCatalog, wanted: ResumeSpec
+) -> FittedPlan[AnyConfig]:
     """Adapt a job configuration to the checkpoint that the job resumes or warm-starts from.
 
     Raises NoCheckpointError, StoreUnavailableError, ForeignFileError, JobFileError.
@@ -63,10 +64,10 @@ def fit_plan(plan: Plan, catalog: CheckpointCatalog, wanted: ResumeSpec) -> Fitt
     if stored is None:
         if plan.init_from is None:
             return FittedPlan(plan)
-        from trilith.cluster.coordinator.warm_start import plan_warm_start
+        from trilith.engine.warm_start import plan_warm_start
 
-        start = plan_warm_start(plan, plan.init_from, wanted.reset)
-        return FittedPlan(start.plan, start.reported, start)
+        fitted, start = plan_warm_start(plan, plan.init_from, wanted.reset)
+        return FittedPlan(fitted, start.reported, start)
     if wanted.epoch is not None:
         stored = catalog.read_epoch(wanted.epoch)
     fitted = plan.fitted(TrainedModel(stored.description, wanted.reset))
@@ -89,17 +90,7 @@ def fit_plan(plan: Plan, catalog: CheckpointCatalog, wanted: ResumeSpec) -> Fitt
     return FittedPlan(fitted, changes, rows=stored.rows)
 
 
-def with_pinned_encoders(plan: Plan) -> Plan:
-    """Return the job configuration with its text encoders pinned to one version for all processes and runs.
-
-    Downloads the encoders if necessary. Raises JobFileError.
-    """
-    each = (one for one in plan.examples.features.dense if isinstance(one, EncodedText))
-    texts = tuple(one.name for one in each if not (one.checksum or one.is_legacy))
-    return plan.fitted(TrainedModel(describe(plan.shards), texts)) if texts else plan
-
-
-def check_plan(plan: Plan, wanted: ResumeSpec) -> FittedPlan:
+def check_plan(plan: AnyConfig, wanted: ResumeSpec) -> FittedPlan[AnyConfig]:
     """Check that a job is compatible with its checkpoint store, without locking the store or reading weights.
 
     Raises IncompatibleModelError, SpecError, and the errors of fit_plan().

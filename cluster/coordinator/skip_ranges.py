@@ -18,7 +18,7 @@ from trilith.ps.stream import EVENT_TIME, title_of, titles_of
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from trilith.cluster.coordinator.checkpoint_store import CheckpointStore
+    from trilith.engine.checkpoint_store import CheckpointStore
     from trilith.job.plan import Plan
     from trilith.ps.store.manifest import Manifest, Skips
     from trilith.ps.stream import Positions

@@ -6,7 +6,7 @@ import threading
 from typing import TYPE_CHECKING
 
 from trilith.base.errors import NoStoreError
-from trilith.cluster.coordinator.checkpoint_store import CheckpointStore
+from trilith.engine.checkpoint_store import CheckpointStore
 from trilith.ps.block.block import Cursor
 from trilith.ps.store.serving_record import ServingRecord
 

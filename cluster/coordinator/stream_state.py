@@ -5,9 +5,8 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from trilith.ingest.sources.passes import name_in_source
-from trilith.worker.errors import MetricsError, WorkerStateError
+from trilith.worker.errors import MetricsError
 from trilith.worker.metrics.heads import new_metrics
-from trilith.worker.state import WorkerState
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -16,14 +15,7 @@ if TYPE_CHECKING:
     from trilith.ps.stream import Positions
     from trilith.worker.metrics.progressive import ProgressiveMetrics
     from trilith.worker.metrics.spec import MetricsSpec
-
-
-def state_in(manifest: Manifest) -> WorkerState | None:
-    """Return a checkpoint's worker state, or None if it is missing or unreadable."""
-    try:
-        return WorkerState.decode(manifest.worker) if manifest.worker else None
-    except WorkerStateError:
-        return None
+    from trilith.worker.state import WorkerState
 
 
 def uneven_partitions(manifest: Manifest) -> frozenset[str]:

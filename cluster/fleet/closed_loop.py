@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from trilith.ingest.events_service.server import EventsServer
     from trilith.ingest.joiner.process import JoinerProcess
     from trilith.ingest.joiner.status import JoinStatus
-    from trilith.job.plan import Plan
+    from trilith.job.plan import JobConfig
 
 # A failed joiner restarts from its last commit after this delay.
 _PAUSE_S = 2.0
@@ -40,7 +40,7 @@ class ClosedLoop:
     slow.
     """
 
-    def __init__(self, plan: Plan, clock: Clock, notify: Callable[[str], None]) -> None:
+    def __init__(self, plan: JobConfig, clock: Clock, notify: Callable[[str], None]) -> None:
         """Set up the services without starting them. Any thread may call `notify` with a user message."""
         self._plan = plan
         self._clock = clock

@@ -13,7 +13,8 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
     from contextlib import ExitStack
 
-    from trilith.job.plan import Plan
+    from trilith.job.plan import Deployment
+
 
 Service = Literal["admin", "events", "serve"]
 
@@ -23,7 +24,7 @@ _ANY_PORT = "or set its port to 0 to pick a free port"
 class JobPorts:
     """A reservation of the fixed ports on which this process will listen."""
 
-    def __init__(self, plan: Plan, *services: Service) -> None:
+    def __init__(self, plan: Deployment, *services: Service) -> None:
         """Reserve the ports of the given services. Raises AdminStartError or ServerStartError."""
         self._held: dict[Service, list[HeldPort]] = {one: [] for one in get_args(Service)}
         waited_at = set(STARTING)
@@ -52,7 +53,7 @@ class JobPorts:
                 port.release()
 
 
-def _addresses(plan: Plan, service: Service) -> Iterator[tuple[str, str, int]]:
+def _addresses(plan: Deployment, service: Service) -> Iterator[tuple[str, str, int]]:
     """Yield the job-file key, host and port of each server of a service."""
     if service == "admin":
         if plan.admin is not None:
@@ -68,7 +69,7 @@ def _addresses(plan: Plan, service: Service) -> Iterator[tuple[str, str, int]]:
             yield from ((f"serve.{key}", *address) for key, address in server.ports.items())
 
 
-def share_ports(plan: Plan, claims: ExitStack) -> None:
+def share_ports(plan: Deployment, claims: ExitStack) -> None:
     """Claim the serving ports, sharing them with processes that use the same store, until `claims` closes.
 
     Raises ServerStartError if an unrelated process has one of the ports.

@@ -8,20 +8,15 @@ from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING
 
-from trilith.base.clock import SystemClock
 from trilith.base.fingerprint import code_fingerprint
 from trilith.cluster.coordinator.pace import beat_s
+from trilith.engine.worker_settings import worker_settings
 from trilith.ingest.sources.staged import staged
 from trilith.ingest.stream.events import ReadFailures, live
 from trilith.job.opening.stream import open_stream as stream_of_plan
 from trilith.job.recipe.delay import waiting_folder
-from trilith.model.recommender.events import EventWeights
-from trilith.model.recommender.exposure import Exposure
-from trilith.model.recommender.retrieval_logs import retrieval_logs
 from trilith.worker.heartbeat_thread import WorkerIdentity
-from trilith.worker.learner_factory import WorkerSettings
 from trilith.worker.loop import WorkerLoop
-from trilith.worker.stream.batching import batches_at_once
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -32,13 +27,12 @@ if TYPE_CHECKING:
     from trilith.base.clock import Clock
     from trilith.base.rpc.http_calls import HttpService
     from trilith.ingest.events_service.settings import EventsServiceSection
-    from trilith.job.plan import Plan
+    from trilith.job.plan import Deployment, JobConfig, Plan
     from trilith.ps.net.access import DataAccess
     from trilith.ps.net.feed import Connect as ConnectReader
     from trilith.ps.store.location import Location
     from trilith.serving.config import ServingConfig
     from trilith.serving.heartbeat import ReplicaCoordination
-    from trilith.serving.recommend.in_training import TrainingRecommender
     from trilith.serving.replica_process import ReplicaProcess
     from trilith.worker.batch_loop import OpenStream
     from trilith.worker.connections import Connect as ConnectWorker
@@ -62,14 +56,25 @@ def make_worker(
     on_scored: ScoreObserver | None = None,
     open_stream: OpenStream | None = None,
 ) -> WorkerLoop:
-    """Create worker `number` of `workers`. `plan.source` must be open.
+    """Create worker `number` of `workers`.
 
     `on_batch` and `on_scored` observe batches (worker.ledger), and `open_stream` overrides the plan's stream.
     """
-    unread = ReadFailures(plan.source)
+    unread, settings = ReadFailures(plan.source), worker_settings(plan)
+    is_finite = live(plan.source) is None or staged(plan.source) is not None
+    settings = replace(
+        settings,
+        quarantine=_own_file(settings.quarantine, number, workers),
+        staleness=staleness,
+        stops_early=settings.stops_early and is_finite,
+        beat_s=beat_s(workers),
+        # The guard is needed only if there are replicas.
+        guard=plan.guard if plan.serve.replicas else None,
+        waiting=None if plan.train.delay is None else waiting_folder(plan),
+    )
     return WorkerLoop(
         WorkerIdentity(number, uuid.uuid4().hex, node, code_fingerprint()),
-        worker_settings(plan, number, workers, staleness=staleness),
+        settings,
         connect=connect,
         open_stream=open_stream or partial(stream_of_plan, plan, clock, unread=unread),
         make_model=plan.make_model,
@@ -82,56 +87,8 @@ def make_worker(
     )
 
 
-def worker_settings(plan: Plan, number: int, workers: int, *, staleness: int) -> WorkerSettings:
-    """Return the settings of worker `number` of `workers`."""
-    train = plan.train
-    can_stop = train.early_stopping and train.passes > 1 and train.predicts
-    is_finite = live(plan.source) is None or staged(plan.source) is not None
-    # The number of prefetched batches is fixed, so it must also suit them after they have grown.
-    at_once = batches_at_once(max(train.batch_size, train.full_batch_size // 4))
-    return WorkerSettings(
-        metrics=train.metrics,
-        quarantine=_own_file(train.quarantine, number, workers),
-        grain=train.grain or "batch",
-        prefetch_batches=train.prefetch_batches * at_once,
-        staleness=staleness,
-        passes=train.passes,
-        stops_early=can_stop and is_finite and train.delay is None,
-        beat_s=beat_s(workers),
-        max_unusable=train.max_unusable,
-        # The guard is needed only if there are replicas.
-        guard=plan.guard if plan.serve.replicas else None,
-        lateness_us=None if train.lateness_s is None else round(train.lateness_s * 1e6),
-        learns_once=train.unique is not None,
-        enrichers=plan.examples.features.enrichers,
-        logs=retrieval_logs(plan.examples.features),
-        item=plan.examples.features.recommended or "",
-        exposure=Exposure.of(plan.examples.features),
-        compensates=train.compensates,
-        batch_size=train.batch_size,
-        shrinks_batches=train.active_workers == "all",
-        max_drift_s=train.max_drift_s,
-        max_wait_s=train.max_wait_s,
-        make_recommender=_make_recommender(plan),
-        waiting=None if train.delay is None else waiting_folder(plan),
-        shards=plan.shards,
-    )
-
-
-def _make_recommender(plan: Plan) -> Callable[[], TrainingRecommender] | None:
-    """Return what computes the top-k metrics of a model that predicts labels, if the job recommends."""
-    settings, features = plan.serve.recommend, plan.examples.features
-    if settings is None or isinstance(plan.examples.label, EventWeights):
-        return None
-    from trilith.serving.recommend.in_training import TrainingRecommender
-
-    return partial(
-        TrainingRecommender, features, plan.make_model, plan.shards, settings, SystemClock()
-    )
-
-
 def make_replica(
-    plan: Plan,
+    plan: JobConfig,
     number: int,
     *,
     connect: ConnectReader,
@@ -199,7 +156,9 @@ def stop_together(replicas: Sequence[ReplicaProcess], notice_s: float = 0.0) -> 
         thread.join()
 
 
-def with_events(config: ServingConfig, plan: Plan, events_at: str | None = None) -> ServingConfig:
+def with_events(
+    config: ServingConfig, plan: Deployment, events_at: str | None = None
+) -> ServingConfig:
     """Return server settings whose HTTP port also accepts the job's events.
 
     `events_at` is the events service's host:port. If None, it is looked up in the streams' folder.

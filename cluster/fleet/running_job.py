@@ -236,7 +236,11 @@ class RunningJob:
         if plan.train.predicts and (final is not None or now_s >= due_s):
             metrics = final or metrics_of(job.members.recently_merged(), plan.train.metrics)
             # Only the single-process fleet pauses at checkpoints.
-            setup = training_setup(plan, in_one_process=job.fleet.stops_at_checkpoints)
+            setup = training_setup(
+                plan,
+                in_one_process=job.fleet.stops_at_checkpoints,
+                staleness=plan.cluster.staleness,
+            )
             found = underperformance(metrics, WorkerSkew.of(shards), setup)
             self._compared = now_s + _COMPARE_S, found
         return found

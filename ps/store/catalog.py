@@ -13,8 +13,10 @@ from trilith.base.errors import (
     FileMissingError,
     ForeignFileError,
     NoCheckpointError,
+    SpecError,
 )
 from trilith.ps.block.block import Cursor
+from trilith.ps.store.identity import read_identity
 from trilith.ps.store.inventory import Inventory, age_order, blocks_added, newest_first
 from trilith.ps.store.lease_record import fencing_tokens
 from trilith.ps.store.manifest import decode_manifest, decode_snapshot
@@ -413,3 +415,30 @@ def _cursor(name: str) -> Cursor:
 
 def _snapshot(name: str) -> str:
     return snapshot_of(name) or ""
+
+
+def find_manifest(location: Location, version: str | None) -> Manifest:
+    """Return the manifest for a model version or snapshot name, or of the newest complete checkpoint if None.
+
+    Damaged files are replaced with equivalent ones if possible. Raises SpecError, NoCheckpointError or
+    CorruptFileError.
+    """
+    check_is_store(location)
+    catalog = CheckpointCatalog(location)
+    manifest = catalog.newest_intact() if version is None else catalog.named(version)
+    if manifest is None:
+        raise NoCheckpointError(
+            f"store {location.url} has no complete checkpoint; run ps-admin verify to list the "
+            "missing files"
+        )
+    return manifest
+
+
+def check_is_store(location: Location) -> None:
+    """Raise SpecError if a location holds no checkpoint store. A damaged store passes."""
+    with suppress(CorruptFileError):
+        if read_identity(location) is None and not location.list(MANIFESTS):
+            raise SpecError(
+                f"{location.url} is not a store: {location.why_empty()}. Give --target the "
+                "store of a job, or HOST:PORT of a running job"
+            )

@@ -12,8 +12,7 @@ import pytest
 import trilith
 from trilith.api.model_keys import job_of
 from trilith.job.errors import JobFileError
-from trilith.job.opening.source import NoSource
-from trilith.job.planner import resolve
+from trilith.job.planner import configure
 from trilith.model.bandit.regression import HEAD_PRIORS, WEIGHT_PRIORS
 from trilith.model.features.lookup import LookupBuilder
 from trilith.serving.predict.query import Query
@@ -173,7 +172,7 @@ def test_crosses_and_heads_inherit_expiry_and_admission(tmp_path):
         {"name": "item", "kind": "categorical", "ttl": "2h", "admission": {"after": 5}},
     ]
     keys = job_keys(features=features, event_time={"records_per_s": 1})
-    plan = resolve(job_of(keys, tmp_path), source=NoSource())
+    plan = configure(job_of(keys, tmp_path))
     slots = {one.slot: one for table in plan.shards[0].tables for one in table.slots}
     user, item, head, cross = (slots[one.slot] for one in plan.examples.features.with_fids)
     assert len(slots) == 4

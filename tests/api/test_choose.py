@@ -19,8 +19,7 @@ from trilith.base.clock import SystemClock
 from trilith.cli.app import app
 from trilith.ingest.errors import RecordsError
 from trilith.job import load_job
-from trilith.job.opening.source import NoSource
-from trilith.job.planner import resolve
+from trilith.job.planner import configure
 from trilith.serving.client import PredictClient
 from trilith.serving.errors import BadRequestError
 from trilith.serving.predict import predictor
@@ -59,7 +58,7 @@ def served(model, folder):
     keys = yaml.safe_load(file.read_text()) | {"events": {"path": "events"}}
     keys["serve"]["impressions"] = {"item": "item"}
     file.write_text(yaml.safe_dump(keys))
-    config = replace(resolve(load_job(file), source=NoSource()).serve, port=0, http_port=0)
+    config = replace(configure(load_job(file)).serve, port=0, http_port=0)
     sink = ImpressionSink(config.impressions, lambda batch: rows.extend(batch.to_pylist()))
     clock = SystemClock()
     with (

@@ -13,9 +13,8 @@ import trilith
 from tests.e2e.jobs import write_job
 from trilith.cli.app import app
 from trilith.job import load_job
-from trilith.job.opening.source import NoSource
-from trilith.job.plan import TrainedModel
-from trilith.job.planner import resolve
+from trilith.job.model_spec import TrainedModel
+from trilith.job.planner import configure, resolve
 from trilith.ps.store.description import describe
 from trilith.tools.init.draft import draft_job
 from trilith.tools.init.drafter import Options
@@ -156,7 +155,7 @@ def test_a_closed_loop_accepts_the_joiners_0_after_training_on_minus_one(tmp_pat
         load_job(write_job(tmp_path, source={"format": "csv", "path": "a.csv"}, **keys))
     )
     job = load_job(write_job(tmp_path, join={"labels": {"click": {"window": "1s"}}}, **keys))
-    loop = resolve(job, source=NoSource()).fitted(TrainedModel(describe(first.shards)))
+    loop = configure(job).fitted(TrainedModel(describe(first.shards)))
     records, times = pa.record_batch({"item": [1], "click": [0]}), np.zeros(1, np.int64)
     assert [len(plan.examples.assemble(records, times).bad_rows) for plan in (first, loop)] == [
         1,

@@ -15,7 +15,7 @@ import pytest
 
 import trilith
 from tests.api.clicks import IDS, SETTINGS, clicks, model_of
-from trilith.api.inline import engine, past_tables
+from trilith.engine import engine, past_tables
 from trilith.ps.shard.progress import Progress
 
 pytestmark = pytest.mark.system

@@ -10,7 +10,7 @@ import yaml
 
 import trilith
 from tests.api.clicks import clicks, model_of
-from trilith.api.inline import saving
+from trilith.engine import storing
 from trilith.job import load_job
 
 pytestmark = [pytest.mark.system, pytest.mark.filterwarnings("error::trilith.DataWarning")]
@@ -158,7 +158,7 @@ def test_the_settings_of_a_replaced_model_do_not_stay(model, tmp_path):
     assert trilith.load(tmp_path).digest() == model.digest()
 
 
-@pytest.mark.parametrize(("module", "name"), [(pq, "write_table"), (saving, "write_block")])
+@pytest.mark.parametrize(("module", "name"), [(pq, "write_table"), (storing, "write_block")])
 def test_a_failed_save_leaves_the_earlier_one(module, name, model, tmp_path, monkeypatch):
     def fail(*_):
         raise OSError("no space left")

@@ -52,7 +52,7 @@ def test_an_example_trains(name: str, tmp_path: Path, monkeypatch: pytest.Monkey
 def test_the_cluster_example_says_what_it_is_spread_over(tmp_path: Path) -> None:
     file = ROOT / "examples" / "synthetic-cluster.yaml"
     job = JobText.read(file, spread=ProcessCounts(), store=str(tmp_path / "kept"))
-    plan = job.plan(source=True)
+    plan = job.plan()
     assert (plan.cluster.shards, plan.cluster.standbys, plan.cluster.workers) == (2, 1, 2)
     assert len(plan.serve.servers) == 2
     assert len(plan.source.partitions()) >= plan.cluster.workers

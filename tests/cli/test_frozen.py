@@ -14,15 +14,14 @@ from tests.e2e.processes import Process, start
 from trilith.base.clock import SystemClock
 from trilith.cluster.admin.offline.store import OfflineStore
 from trilith.job import load_job
-from trilith.job.opening.source import NoSource
-from trilith.job.planner import resolve
+from trilith.job.opening.checkpoint import open_checkpoint
+from trilith.job.planner import configure
 from trilith.ps.store.lease_record import read_leases
 from trilith.ps.store.names import MANIFESTS
 from trilith.serving.client import PredictClient
 from trilith.serving.predict.query import QueryRules, read_query
 from trilith.serving.requests import named_request
 from trilith.serving.sharded.part import NO_BUCKETS, Part
-from trilith.tools.stored_model import load_stored_model
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -87,8 +86,8 @@ def test_parts_are_served_apart(start: type[Process], tmp_path: Path) -> None:
     with PredictClient(front[1], timeout_s=60.0) as client:
         found = client.predict({"user_id": 1}, [{"item_id": 2}, {"item_id": 3}])
         assert client.get_model().rows == 0
-    plan = resolve(load_job(job), source=NoSource())
-    whole = load_stored_model(plan, None, SystemClock(), print).predictor(SystemClock())
+    plan = configure(load_job(job))
+    whole = open_checkpoint(plan, plan.store_url, None, print).predictor(SystemClock())
     request = named_request({"user_id": 1}, [{"item_id": 2}, {"item_id": 3}])
     query = read_query(request, QueryRules(whole.fields, 10), 0)
     assert found.probabilities.tolist() == whole.predict(query).probabilities.tolist()
@@ -98,11 +97,11 @@ def test_a_part_is_read_from_the_store_alone(tmp_path: Path) -> None:
     """Each row is in one of them, also where blocks follow the full snapshot."""
     job = write_job(tmp_path, store={"url": "store", "compact_after": {"blocks": 2}})
     assert run("train", job, "--quiet").exit_code == 0
-    plan = resolve(load_job(job), source=NoSource())
+    plan = configure(load_job(job))
 
     def rows(buckets: BucketRange | None) -> int:
-        model = load_stored_model(plan, None, SystemClock(), print, buckets=buckets)
-        return model.replica.stats().rows
+        checkpoint = open_checkpoint(plan, plan.store_url, None, print)
+        return checkpoint.read_replica(SystemClock(), buckets=buckets).stats().rows
 
     parts = [rows(Part(number, 3).buckets) for number in (1, 2, 3)]
     assert sum(parts) == rows(None)

@@ -21,8 +21,7 @@ from trilith.ingest.sources.log_source import LogSource
 from trilith.job import load_job, parse_job
 from trilith.job.errors import JobFileError
 from trilith.job.opening.join import open_join
-from trilith.job.opening.source import NoSource
-from trilith.job.planner import resolve
+from trilith.job.planner import configure
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -137,5 +136,5 @@ def test_a_job_that_joins_nothing_says_what_is_missing(tmp_path: Path) -> None:
 )
 def test_what_cannot_work_is_rejected_at_its_key(section: dict[str, Any], message: str) -> None:
     with pytest.raises(JobFileError, match=message) as caught:
-        resolve(parse_job(job_text(join=section)), source=NoSource())
+        configure(parse_job(job_text(join=section)))
     assert caught.value.problems[0].key.startswith("join")

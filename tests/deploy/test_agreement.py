@@ -16,8 +16,7 @@ from tests.ray_cluster import shipped_settings
 from trilith.cli.app import app
 from trilith.job import parse_job
 from trilith.job.opening.runtime import ProcessCounts
-from trilith.job.opening.source import NoSource
-from trilith.job.planner import resolve
+from trilith.job.planner import configure
 from trilith.job.replica_memory import shared_rows_budget
 from trilith.job.schema.operator_sections import ResourcesSection
 
@@ -39,7 +38,7 @@ RECIPES = {
 def plan_of(recipe=RECIPES["compose"], spread: ProcessCounts | None = None):
     text = (DEPLOY / "job" / JOB.name).read_text()
     job = parse_job(text, folder=JOB.parent, environment=recipe.environment)
-    return resolve(job, source=NoSource(), spread=spread, follow=True)
+    return configure(job, spread=spread, follow=True)
 
 
 def ports_of(plan) -> dict[str, int]:

@@ -7,13 +7,13 @@ import json
 import numpy as np
 
 from tests.e2e.jobs import write_job
-from trilith.base.clock import ManualClock, SystemClock
+from trilith.base.clock import ManualClock
 from trilith.cluster.fleet.local.run import LocalRun
 from trilith.job import load_job
-from trilith.job.planner import resolve
+from trilith.job.opening.checkpoint import open_checkpoint
+from trilith.job.planner import configure, resolve
 from trilith.serving.predict.query import QueryRules, read_query
 from trilith.serving.requests import named_request
-from trilith.tools.stored_model import load_stored_model
 
 FIRST_S, ITEMS = 1_700_000_000, 150
 USER, ITEM = ({"name": name, "kind": "categorical"} for name in ("user", "item"))
@@ -76,7 +76,8 @@ def train(job, **options):
 
 def stored(job):
     """What a job's store has."""
-    return load_stored_model(resolve(load_job(job)), None, SystemClock(), print)
+    config = configure(load_job(job))
+    return open_checkpoint(config, config.store_url, None, print)
 
 
 def query(predictor, context, candidates):

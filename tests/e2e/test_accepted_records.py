@@ -23,8 +23,7 @@ from trilith.ingest.events_service.payload import columns_of
 from trilith.ingest.events_service.screening import check_stream, unusable_records
 from trilith.job import parse_job
 from trilith.job.errors import JobFileError
-from trilith.job.opening.source import NoSource
-from trilith.job.planner import resolve
+from trilith.job.planner import configure
 from trilith.serving.errors import RequestRefusedError
 
 if TYPE_CHECKING:
@@ -39,7 +38,7 @@ EVENT = {"user_id": 7, "item_id": 1, "click": 0}
 
 def plan_of(folder: Path, *, serves: bool = True, **sections: Any):
     job = parse_job(job_text(**{**LOOP, **sections}), file="job.yaml", folder=folder)
-    return resolve(job, source=NoSource(), follow=serves)
+    return configure(job, follow=serves)
 
 
 def declaring(**keys: list[str]) -> dict[str, Any]:

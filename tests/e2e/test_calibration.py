@@ -14,10 +14,10 @@ from trilith.cluster.fleet.local.run import LocalRun
 from trilith.ingest.sources.synthetic import ClickStreamSpec, SyntheticClicks
 from trilith.job import parse_job
 from trilith.job.errors import JobFileError
-from trilith.job.planner import resolve
+from trilith.job.opening.checkpoint import open_checkpoint
+from trilith.job.planner import configure, resolve
 from trilith.model.stages.platt import SCALING
 from trilith.serving.predict.query import Query
-from trilith.tools.stored_model import load_stored_model
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -58,8 +58,9 @@ def test_a_scaling_is_learned_with_the_weights_and_served_with_them(
         negatives={"keep": 0.5},
         store={"url": str(tmp_path / "whole")},
     )
-    model = load_stored_model(resolve(parse_job(text)), None, SystemClock(), print)
-    known = model.replica.read({}).dense[SCALING]
+    config = configure(parse_job(text))
+    model = open_checkpoint(config, config.store_url, None, print)
+    known = model.read_replica(SystemClock()).read({}).dense[SCALING]
     assert known.shape == (4, 5)
     assert (known[1:, 0] > 50).all()  # some hundred positives each
     source = SyntheticClicks(ClickStreamSpec(30_000))

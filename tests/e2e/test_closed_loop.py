@@ -21,13 +21,14 @@ from tests.ingest.kafka.broker import broker, make_topic, produce
 from tests.more import more
 from trilith import Client
 from trilith.base.clock import SystemClock
-from trilith.cluster.coordinator.stream_state import metrics_of, state_in
+from trilith.cluster.coordinator.stream_state import metrics_of
 from trilith.ingest.events_service.client import EventsClient
 from trilith.job import load_job, parse_job
 from trilith.job.errors import JobFileError
 from trilith.job.planner import resolve
 from trilith.serving.client import PredictClient
 from trilith.worker.metrics.progress import RunProgress
+from trilith.worker.state import state_in
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator

@@ -15,7 +15,8 @@ from tests.e2e.jobs import job_text
 from trilith.base.clock import ManualClock
 from trilith.cluster.fleet.local.run import LocalRun
 from trilith.job import parse_job
-from trilith.job.plan import TrainedModel, with_options
+from trilith.job.model_spec import TrainedModel
+from trilith.job.plan import with_options
 from trilith.job.planner import resolve
 from trilith.ps.store.description import describe
 

@@ -216,7 +216,7 @@ def test_a_repeated_table_changes_neither_stacking_nor_calibration(keys):
     after = engine.client.begin_pull({}, dense=True).result().dense
     same = {name for name in before if before[name].tobytes() == after[name].tobytes()}
     assert same != before.keys()
-    assert same >= {stage.variable for stage in Pipeline.of(engine.plan.make_model()).corrections}
+    assert same >= {stage.variable for stage in Pipeline.of(engine.spec.make_model()).corrections}
 
 
 @pytest.mark.parametrize("keys", [{"passes": 3}, {"replay": 0.5}, {"passes": 3, "replay": 0.5}])

@@ -15,10 +15,10 @@ from trilith.cluster.fleet.local.run import LocalRun
 from trilith.ingest.sources.synthetic import ClickStreamSpec, SyntheticClicks
 from trilith.job import parse_job
 from trilith.job.errors import JobFileError
-from trilith.job.planner import resolve
+from trilith.job.opening.checkpoint import open_checkpoint
+from trilith.job.planner import configure, resolve
 from trilith.serving.exploration.policies import Explore, Ucb
 from trilith.serving.predict.query import Query
-from trilith.tools.stored_model import load_stored_model
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -41,7 +41,8 @@ def test_true_probabilities_lie_in_their_intervals(tmp_path: Path) -> None:
     with LocalRun(resolve(parse_job(text)), clock=SystemClock(), serve=False) as run:
         run.run(threading.Event())
     clock = SystemClock()
-    model = load_stored_model(resolve(parse_job(text)), None, clock, print)
+    config = configure(parse_job(text))
+    model = open_checkpoint(config, config.store_url, None, print)
 
     source = SyntheticClicks(ClickStreamSpec(RECORDS + 20_000))
     chunks = [chunk.columns for chunk in source.read("synthetic-0", 0)]

@@ -18,8 +18,8 @@ from trilith.cluster.fleet.local.run import LocalRun
 from trilith.ingest.arrow import where
 from trilith.ingest.sources.synthetic import ClickStreamSpec, SyntheticClicks
 from trilith.ingest.stream.events import quiet_chunk
+from trilith.job.opening.checkpoint import open_checkpoint
 from trilith.serving.client import PredictClient
-from trilith.tools.stored_model import load_stored_model
 from trilith.worker.guard import observer
 from trilith.worker.guard.settings import GuardSection
 
@@ -183,7 +183,7 @@ def test_answers_stay_while_data_are_bad_and_after_a_restart(tmp_path: Path) -> 
         assert np.array_equal(answers(run), held)
 
     said: list[str] = []
-    assert load_stored_model(plan, None, SystemClock(), said.append).manifest.at.epoch == epoch
+    assert open_checkpoint(plan, plan.store_url, None, said.append).manifest.at.epoch == epoch
     assert "last good checkpoint" in said[0]
 
     with running(plan) as run:  # which begins with all that was learned

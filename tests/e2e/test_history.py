@@ -28,9 +28,8 @@ from trilith.ingest.sources.staged import StagedSource
 from trilith.job import load_job, parse_job
 from trilith.job.errors import JobFileError
 from trilith.job.opening.runtime import ProcessCounts
-from trilith.job.opening.source import NoSource
 from trilith.job.opening.stream import open_stream
-from trilith.job.planner import resolve
+from trilith.job.planner import configure, resolve
 from trilith.model.assembly.event_time import EventTimeSpec
 from trilith.ps.stream import stage_at, stage_of, staged_name, title_of
 from trilith.serving.replica.freshness import ShardVersion
@@ -248,7 +247,7 @@ def test_what_could_not_take_each_event_once_is_rejected(
 ) -> None:
     settings = {"source": PRESENT, "stages": {"history": PAST}, "event_time": TIMED, **changes}
     with pytest.raises(JobFileError, match=re.escape(reported)):
-        resolve(parse_job(job_text(label={"column": "click"}, **settings)), source=NoSource())
+        configure(parse_job(job_text(label={"column": "click"}, **settings)))
 
 
 def test_on_a_cluster_the_boundary_is_named() -> None:
@@ -256,7 +255,7 @@ def test_on_a_cluster_the_boundary_is_named() -> None:
         source=PRESENT, stages={"history": PAST}, event_time=TIMED, label={"column": "click"}
     )
     with pytest.raises(JobFileError, match=r"stages\.until: is missing; the history may grow"):
-        resolve(parse_job(text), source=NoSource(), spread=ProcessCounts(), store="kept")
+        configure(parse_job(text), spread=ProcessCounts(), store="kept")
 
 
 def test_what_history_teaches_is_as_old_as_its_events(tmp_path: Path) -> None:

@@ -21,8 +21,7 @@ from trilith.ingest.sources.jsonl import JsonLinesReader
 from trilith.ingest.sources.synthetic import ClickStreamSpec, SyntheticClicks
 from trilith.job import load_job, parse_job
 from trilith.job.errors import JobFileError
-from trilith.job.opening.source import NoSource
-from trilith.job.planner import resolve
+from trilith.job.planner import configure, resolve
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -168,4 +167,4 @@ def test_replay_asks_for_a_source_that_can_be_read_twice() -> None:
     source = {"format": "kafka", "servers": "127.0.0.1:1", "topic": "clicks"}
     job = job_text(source=source, event_time=TIMED, label=LABEL, train={"replay": 0.1})
     with pytest.raises(JobFileError, match=r"train\.replay.*train on a log.*or leave replay out"):
-        resolve(parse_job(job), source=NoSource())
+        configure(parse_job(job))

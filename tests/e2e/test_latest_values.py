@@ -13,10 +13,10 @@ from tests.seeds import seed_of
 from trilith.base.clock import ManualClock
 from trilith.cluster.fleet.local.run import LocalRun
 from trilith.job import parse_job
+from trilith.job.opening.checkpoint import open_checkpoint
 from trilith.job.planner import resolve
 from trilith.model.features.statistics import Statistics
 from trilith.model.fids import fid
-from trilith.tools.stored_model import load_stored_model
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -78,10 +78,10 @@ def assert_latest(plan: Plan, stream: list[Click]) -> None:
     brands = [next(one.brand for one in latest_first if one.item == item) for item in IDS]
     histories = [[one.item for one in latest_first if one.user == user][:LAST] for user in IDS]
 
-    stored = load_stored_model(plan, None, ManualClock(), print)
+    stored = open_checkpoint(plan, plan.store_url, None, print)
     nothing = pa.nulls(len(IDS))
     columns = {"user": IDS, "item": IDS, "brand": nothing, "picture": nothing, "clicked": [0] * 12}
-    examples = stored.plan.examples
+    examples = stored.spec.examples
     requested = examples.assemble(pa.record_batch(columns), np.full(len(IDS), START_US)).batch
     batch = stored.predictor(ManualClock()).completed(requested)
     assert batch.columns["brand"].fids.tolist() == [fid(3, brand) for brand in brands]

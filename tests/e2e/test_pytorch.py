@@ -93,7 +93,10 @@ def test_a_run_that_goes_on_with_other_shards_ends_as_one_that_never_stopped(tmp
                 train={"batch_size": 50, "shards": shards},
             )
             train(job)
-        return {name: one.tolist() for name, one in stored(job).replica.read({}).dense.items()}
+        return {
+            name: one.tolist()
+            for name, one in stored(job).read_replica(SystemClock()).read({}).dense.items()
+        }
 
     whole = dense_after("whole", (601, 1))
     assert whole == dense_after("parts", (300, 2), (601, 3))

@@ -81,7 +81,7 @@ def test_a_batch_norm_keeps_the_variance_between_users_if_each_batch_is_one_slat
     features = [USER, {"name": "age", "kind": "numeric", "scale": 1}]
     job = module_job(tmp_path, shown, "Normalized", features=features, train={"batch_size": slate})
     train(job)
-    _, variance = stored(job).replica.read({}).dense["buffer.norm.running_var"]
+    _, variance = stored(job).read_replica(SystemClock()).read({}).dense["buffer.norm.running_var"]
     assert 3 < variance < 5, "the ages 0 and 4 have the variance 4"
 
 

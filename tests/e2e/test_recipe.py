@@ -15,7 +15,7 @@ from tests.conditions import until
 from tests.e2e.shop import ITEM, USER, records, shop_job, train
 from trilith.base.errors import SpecError
 from trilith.job import load_job
-from trilith.job.plan import TrainedModel
+from trilith.job.model_spec import TrainedModel
 from trilith.job.planner import resolve
 from trilith.ps.store.catalog import CheckpointCatalog
 from trilith.ps.store.description import describe

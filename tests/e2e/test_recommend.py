@@ -139,7 +139,7 @@ def test_a_catalog_that_is_behind_returns_nothing_that_expired_or_changed(
     ]
     job = shop_job(tmp_path, records(600) + later, **settings)
     train(job)
-    predictor.replica.switch(stored(job).replica._published.shards)
+    predictor.replica.switch(stored(job).read_replica(SystemClock())._published.shards)
     for user in range(12):
         assert {*recommend(user, 5)} == {"i0", "i5", "i10", "i15", "i1"}
         assert recommend(user, 1, {"brand": "b0"}) == ["i0"]

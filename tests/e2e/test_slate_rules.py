@@ -8,7 +8,7 @@ from tests.e2e.shop import USER, records, shop_job
 from tests.e2e.test_recipe import LOOP, MODEL
 from trilith.job import load_job
 from trilith.job.errors import JobFileError
-from trilith.job.plan import TrainedModel
+from trilith.job.model_spec import TrainedModel
 from trilith.job.planner import resolve
 from trilith.ps.store.description import describe
 

@@ -76,7 +76,10 @@ def job_of(folder, store, count, shards, **changes):
 
 
 def served(job):
-    return {name: one.tolist() for name, one in stored(job).replica.read({}).dense.items()}
+    return {
+        name: one.tolist()
+        for name, one in stored(job).read_replica(SystemClock()).read({}).dense.items()
+    }
 
 
 @pytest.mark.parametrize("model", [DEEP, TORCH], ids=["deepfm", "torch"])

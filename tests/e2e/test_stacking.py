@@ -9,7 +9,7 @@ from tests.e2e.exported import check_export
 from tests.e2e.jobs import job_text
 from tests.e2e.shop import FEATURES, ITEM, USER, records, shop_job, train
 from trilith.job import parse_job
-from trilith.job.plan import TrainedModel
+from trilith.job.model_spec import TrainedModel
 from trilith.job.planner import resolve
 from trilith.model.stages.stacking import STACKING
 from trilith.ps.store.description import describe

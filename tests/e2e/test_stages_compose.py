@@ -18,7 +18,7 @@ from trilith.base.clock import ManualClock, SystemClock
 from trilith.cluster.admin.offline import OfflineStore
 from trilith.cluster.fleet.local.run import LocalRun
 from trilith.job import load_job
-from trilith.job.plan import TrainedModel
+from trilith.job.model_spec import TrainedModel
 from trilith.job.planner import resolve
 from trilith.model.model import DenseShape
 from trilith.model.pipeline import STAGES
@@ -51,7 +51,7 @@ def job_in(folder, shown=RECORDS, shards=1, floor=None, **keys):
 
 
 def variables(job):
-    return stored(job).replica.read({}).dense
+    return stored(job).read_replica(SystemClock()).read({}).dense
 
 
 def check_every_path(folder, **keys):

@@ -19,14 +19,15 @@ from trilith.cluster.fleet.local.run import LocalRun
 from trilith.job import load_job
 from trilith.job.errors import JobFileError
 from trilith.job.opening import base_models
+from trilith.job.opening.checkpoint import open_checkpoint
 from trilith.job.opening.followed_model import followed_model
 from trilith.job.plan import with_options
-from trilith.job.planner import resolve
+from trilith.job.planner import configure
+from trilith.job.spec_builder import build_spec
 from trilith.model.loss import sigmoid
 from trilith.model.stages.tiers import BASE, number_of
 from trilith.ps.store.serving_record import ModelSource
 from trilith.serving.client import PredictClient
-from trilith.tools.stored_model import load_stored_model
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -63,10 +64,11 @@ def test_what_is_served_is_what_training_predicted(folder: Path, grain: str) -> 
         ) as run:
             run.run()
         if examples == 1_024:
-            served = load_stored_model(plan, None, clock, print).predictor(clock)
+            served = open_checkpoint(plan, plan.store_url, None, print).predictor(clock)
     [(batch, predicted)] = seen
     logits = served.logits(batch)
-    base = load_stored_model(resolve(load_job(folder / WEEKLY)), "after-1024", clock, print)
+    weekly = configure(load_job(folder / WEEKLY))
+    base = open_checkpoint(weekly, weekly.store_url, "after-1024", print)
     alone = base.predictor(clock).logits(batch)
     assert np.abs(logits - alone).max() > 0.01
     assert np.abs(alone).max() > 0.1
@@ -124,7 +126,7 @@ def test_models_of_a_server_over_one_base_share_it(folder: Path) -> None:
         url = str(folder / "weekly")
         assert [key for key in base_models._HELD if key[0] == url] == [(url, newest_number(url))]
     with pytest.raises(SpecError, match="put its job file on"):
-        followed_model(replace(source, folder=str(folder / "elsewhere")), resolve)
+        followed_model(replace(source, folder=str(folder / "elsewhere")), build_spec)
 
 
 @pytest.mark.parametrize(
@@ -160,7 +162,8 @@ def test_a_base_that_is_missing_or_does_not_fit_is_rejected(
 
 
 def test_a_snapshot_of_a_job_that_has_learned_nothing_is_no_base(folder: Path) -> None:
-    found = base_models.StoredBases(resolve(load_job(folder / WEEKLY)), SystemClock(), 1.0)
+    weekly = configure(load_job(folder / WEEKLY))
+    found = base_models.StoredBases(weekly, weekly.store_url, SystemClock(), 1.0)
     [snapshot] = found.snapshots()
     empty = replace(snapshot.manifest, positions={"a": 0}, rows={"default": 0})
     assert not found._invalid_record(snapshot)

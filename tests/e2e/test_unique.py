@@ -18,9 +18,8 @@ from trilith.job import load_job, parse_job
 from trilith.job.data_notes import repeats
 from trilith.job.data_notes.preview import DataPreview
 from trilith.job.errors import JobFileError
-from trilith.job.opening.source import NoSource
 from trilith.job.plan import with_options
-from trilith.job.planner import resolve
+from trilith.job.planner import configure, resolve
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -142,7 +141,7 @@ def test_people_are_told_how_many_came_again(tmp_path: Path) -> None:
 def test_what_cannot_be_is_rejected(changes: dict[str, Any], said: str) -> None:
     text = job_text(label={"column": "y"}, **changes)
     with pytest.raises(JobFileError) as caught:
-        resolve(parse_job(text, file="bad.yaml"), source=NoSource())
+        configure(parse_job(text, file="bad.yaml"))
     assert said in str(caught.value)
 
 

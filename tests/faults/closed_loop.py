@@ -17,18 +17,18 @@ from trilith.base.clock import SystemClock
 from trilith.cluster.admin.client import AdminClient
 from trilith.cluster.admin.errors import AdminError
 from trilith.cluster.admin.offline.store import OfflineStore
-from trilith.cluster.coordinator.stream_state import state_in
 from trilith.demo.job import JOB_TEXT
 from trilith.demo.site import ClickModel, Site
 from trilith.ingest.sources.log_source import LogSource
 from trilith.ingest.stream.events import NOT
 from trilith.job import load_job
-from trilith.job.opening.checkpoint_model import read_model
+from trilith.job.opening.checkpoint import Checkpoint
 from trilith.job.planner import resolve
 from trilith.job.schema.document import parse_document
 from trilith.ps.store.opening import open_location
 from trilith.serving.client import PredictClient
 from trilith.serving.errors import PredictError
+from trilith.worker.state import state_in
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -226,9 +226,7 @@ class ClosedLoop:
         plan = resolve(load_job(self.job), follow=True)
         manifest = OfflineStore.at(self._store).manifest(None)
         location = open_location(self._store)
-        return counted(
-            read_model(plan, location, manifest, self._clock, print).predictor(self._clock)
-        )
+        return counted(Checkpoint.of(plan, location, manifest, print).predictor(self._clock))
 
     def _is_up(self) -> bool:
         if self.process.exitcode is not None:

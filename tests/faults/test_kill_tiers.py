@@ -15,7 +15,6 @@ from tests.faults import tiers
 from tests.faults.killing import begin, read_outcome
 from trilith.base.clock import SystemClock
 from trilith.cluster.fleet.local.run import LocalRun
-from trilith.model.pipeline import Pipeline
 from trilith.model.stages.tiers import BASE
 
 if TYPE_CHECKING:
@@ -23,7 +22,6 @@ if TYPE_CHECKING:
 
     from trilith.job.opening.base_models import StoredBase, StoredBases
     from trilith.job.plan import Plan
-    from trilith.model.model import Model
 
 ALL = "TRILITH_FAULTS" in os.environ
 KILLS = 50 if ALL else 3
@@ -52,13 +50,12 @@ class SecondAfter:
 
 def digest_of(plan: Plan, numbers: tuple[int, int], batches: int) -> str:
     """Return the digest of an uninterrupted run that switches its base model after this many batches."""
-    make_core, spec = plan.make_model.args  # type: ignore[attr-defined]
+    spec = plan.make_model.pipeline  # type: ignore[attr-defined]
     chosen = SecondAfter(spec.options[BASE], numbers, batches)
-
-    def make_model() -> Model:
-        return Pipeline(make_core, replace(spec, options={**spec.options, BASE: chosen}))
-
-    plan = replace(plan, make_model=make_model, fit_model=None, store=None)
+    make_model = replace(
+        plan.make_model, pipeline=replace(spec, options={**spec.options, BASE: chosen})
+    )
+    plan = replace(plan, make_model=make_model, builder=None, store=None)
     with LocalRun(plan, clock=SystemClock(), serve=False) as run:
         run.run()
         return run.digest()

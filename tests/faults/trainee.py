@@ -17,8 +17,8 @@ from tests.cluster.fleet.local.operated import rows_of
 from tests.faults.marks import Mark, die_before
 from trilith.base.clock import SystemClock
 from trilith.cli.exit_codes import Exit
-from trilith.cluster.coordinator import checkpoint_store
 from trilith.cluster.fleet.local.run import LocalRun
+from trilith.engine import checkpoint_store
 from trilith.ingest.errors import SourceError
 from trilith.job import load_job
 from trilith.job.planner import resolve

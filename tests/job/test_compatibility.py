@@ -18,8 +18,7 @@ from trilith.ingest.errors import SourceSpecError
 from trilith.job import load_job, parse_job
 from trilith.job.errors import JobFileError
 from trilith.job.opening.runtime import ProcessCounts
-from trilith.job.opening.source import NoSource
-from trilith.job.planner import resolve
+from trilith.job.planner import configure, resolve
 from trilith.job.schema.compatibility import require, setting_warnings
 from trilith.job.schema.compatibility_table import IGNORED, LIMITED, REJECTED
 from trilith.ps.store.serving_record import ModelSource
@@ -190,7 +189,7 @@ def command(*arguments):
 
 
 def challenge(keys, *host):
-    plan = resolve(parse_job(json.dumps(keys_with(*host))), source=NoSource())
+    plan = configure(parse_job(json.dumps(keys_with(*host))))
     if "computed" not in keys:
         model(keys).fit(ROWS).save("saved")
     plan.follow_model(ModelSource("", FILE.read_text(), str(FILE), ".", "saved/store"))
@@ -252,9 +251,7 @@ def run(terms):
     for use, entry_point in ENTRY_POINTS.items():
         if use in terms:
             return entry_point(keys)
-    return resolve(
-        load_job(FILE), source=None if "followed source" in terms else NoSource()
-    ).warnings
+    return (resolve if "followed source" in terms else configure)(load_job(FILE)).warnings
 
 
 @pytest.fixture(autouse=True)
@@ -327,7 +324,7 @@ def test_pairs_without_a_rule_resolve():
             require(job.document)
         except JobFileError:
             continue
-        resolve(job, source=NoSource())
+        configure(job)
         resolved += 1
     assert resolved > 200
 

@@ -15,8 +15,7 @@ from trilith.job import job_schema, parse_job
 from trilith.job.errors import JobFileError
 from trilith.job.facts import cluster_facts
 from trilith.job.opening.runtime import ProcessCounts
-from trilith.job.opening.source import NoSource
-from trilith.job.planner import resolve
+from trilith.job.planner import configure
 from trilith.job.schema.operator_sections import ClusterSection, ResourcesSection, RolesSection
 
 if TYPE_CHECKING:
@@ -27,9 +26,7 @@ JOIN = {"labels": {"click": {"window": "1m"}}}
 
 
 def plan_of(spread: ProcessCounts | None = None, **changes: Any) -> Plan:
-    return resolve(
-        parse_job(job_text(**changes), folder=Path("/jobs")), source=NoSource(), spread=spread
-    )
+    return configure(parse_job(job_text(**changes), folder=Path("/jobs")), spread=spread)
 
 
 def problem_of(spread: ProcessCounts | None = None, **changes: Any) -> str:

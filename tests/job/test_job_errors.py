@@ -9,8 +9,7 @@ import pytest
 from tests.e2e.jobs import job_text
 from trilith.job import load_job, parse_job
 from trilith.job.errors import JobFileError
-from trilith.job.opening.source import NoSource
-from trilith.job.planner import resolve
+from trilith.job.planner import configure
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -21,7 +20,7 @@ _LABEL = {"column": "y"}
 
 def problems_of(text: str) -> list[str]:
     with pytest.raises(JobFileError) as caught:
-        resolve(parse_job(text, file="bad.yaml"), source=NoSource())
+        configure(parse_job(text, file="bad.yaml"))
     return str(caught.value).splitlines()
 
 

@@ -10,8 +10,7 @@ from tests.cluster.recipes import run
 from tests.e2e.jobs import job_text, write_job
 from trilith.job import parse_job
 from trilith.job.errors import JobFileError
-from trilith.job.opening.source import NoSource
-from trilith.job.planner import resolve
+from trilith.job.planner import configure
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -57,13 +56,13 @@ UNTIMED = {"source": {"format": "csv", "path": "a.csv"}, "label": {"column": "cl
 )
 def test_invalid_settings_are_rejected(changes: dict[str, Any], message: str) -> None:
     with pytest.raises(JobFileError, match=message) as error:
-        resolve(parse_job(job_text(**changes)), source=NoSource())
+        configure(parse_job(job_text(**changes)))
     assert "secret" not in str(error.value)
 
 
 def test_the_guard_can_be_turned_off_and_needs_event_time() -> None:
     def guard(**changes: Any) -> object:
-        return resolve(parse_job(job_text(**changes)), source=NoSource()).guard
+        return configure(parse_job(job_text(**changes))).guard
 
     assert guard(**TIMED, guard="off") is None
     assert guard(**UNTIMED) is None

@@ -13,8 +13,7 @@ from tests.e2e.jobs import job_text, write_job
 from trilith.cli.app import app
 from trilith.job import parse_job
 from trilith.job.errors import JobFileError
-from trilith.job.opening.source import NoSource
-from trilith.job.planner import resolve
+from trilith.job.planner import configure
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -91,7 +90,7 @@ def write_clicks(folder, count):
     ],
 )
 def test_a_history_defaults_to_mean_pooling_only_where_a_sum_can_diverge(job, pooling):
-    plan = resolve(parse_job(job_text(**job)), source=NoSource())
+    plan = configure(parse_job(job_text(**job)))
     assert plan.examples.features.layout.fields[-1].pooling == pooling
 
 
@@ -162,4 +161,4 @@ def test_validate_warns_of_a_summed_history_with_drawn_negatives(tmp_path, histo
 )
 def test_invalid_settings_are_rejected(changes: dict[str, Any], message: str) -> None:
     with pytest.raises(JobFileError, match=message):
-        resolve(parse_job(job_text(**changes)), source=NoSource())
+        configure(parse_job(job_text(**changes)))

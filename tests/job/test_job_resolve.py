@@ -15,8 +15,7 @@ from trilith.base.section import duration_of
 from trilith.base.units import format_duration
 from trilith.job import load_job, parse_job
 from trilith.job.errors import JobFileError
-from trilith.job.opening.source import NoSource
-from trilith.job.planner import resolve
+from trilith.job.planner import configure, resolve
 from trilith.job.schema.document import parse_document
 from trilith.job.schema.features import section_of
 from trilith.model.assembly.event_time import EventTimeSpec, OffsetClock
@@ -41,7 +40,7 @@ EXAMPLES = Path(__file__).parents[2] / "examples"
 
 
 def plan_of(**changes: Any) -> Plan:
-    return resolve(parse_job(job_text(**changes)), source=NoSource())
+    return configure(parse_job(job_text(**changes)))
 
 
 @pytest.mark.parametrize(
@@ -288,11 +287,11 @@ def test_relative_paths_start_from_the_job_file(tmp_path: Path) -> None:
 def test_a_store_path_that_is_not_utf_8_is_rejected() -> None:
     """Such a path comes from a folder whose name is encoded in Latin-1."""
     with pytest.raises(SpecError, match="not valid UTF-8; rename the file or folder"):
-        resolve(parse_job(job_text()), source=NoSource(), store="/models/caf\udce9")
+        configure(parse_job(job_text()), store="/models/caf\udce9")
 
 
 @pytest.mark.parametrize("file", sorted(EXAMPLES.glob("*.yaml")), ids=lambda file: file.stem)
 def test_examples_resolve(file: Path) -> None:
-    plan = resolve(load_job(file), source=NoSource())
+    plan = configure(load_job(file))
     assert plan.train.batch_size >= 1
     assert plan.make_model().row_width == plan.shards[0].tables[0].width

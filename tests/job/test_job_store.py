@@ -19,9 +19,8 @@ from trilith.cli.app import app
 from trilith.job import job_schema, load_job, parse_job
 from trilith.job.errors import JobFileError
 from trilith.job.facts import service_facts, store_facts
-from trilith.job.opening.source import NoSource
-from trilith.job.plan import spread
-from trilith.job.planner import resolve
+from trilith.job.model_spec import spread
+from trilith.job.planner import configure
 from trilith.job.schema.operator_sections import AdminSection
 from trilith.ps.shard.buckets import even_shard_map
 from trilith.ps.store.settings import CompactSection, KeepSection, StoreSection
@@ -34,7 +33,7 @@ EXAMPLES = Path(__file__).parents[2] / "examples"
 
 
 def plan_of(**changes: Any) -> Plan:
-    return resolve(parse_job(job_text(**changes)), source=NoSource())
+    return configure(parse_job(job_text(**changes)))
 
 
 def problem_of(**changes: Any) -> str:
@@ -74,7 +73,7 @@ def test_by_default_a_store_is_relative_to_the_job_file_and_saves_every_second(
     tmp_path: Path,
 ) -> None:
     job = load_job(write_job(tmp_path, store={"url": "runs/store", "checkpoint_every": None}))
-    plan = resolve(job, source=NoSource())
+    plan = configure(job)
     assert plan.store == StoreSection(str(tmp_path / "runs/store"))
     assert "every 1s, kept: the latest 1,000" in store_facts(plan)
     seldom = plan_of(
@@ -112,14 +111,14 @@ def test_all_keys_of_the_store_section_are_read() -> None:
 def test_a_given_store_replaces_that_of_the_job() -> None:
     text = job_text(store={"url": "a", "checkpoint_every": "9s"})
     for job, every_s in ((text, 9.0), (job_text(), 1.0)):
-        store = resolve(parse_job(job), source=NoSource(), store="elsewhere").store
+        store = configure(parse_job(job), store="elsewhere").store
         assert store is not None
         assert (store.url, store.interval_s(0.25)) == (str(Path.cwd() / "elsewhere"), every_s)
 
 
 def test_an_empty_store_url_is_rejected() -> None:
     with pytest.raises(JobFileError, match=r"store\.url: the store's URL is empty"):
-        resolve(parse_job(job_text()), source=NoSource(), store="")
+        configure(parse_job(job_text()), store="")
 
 
 @pytest.mark.parametrize(
@@ -157,7 +156,7 @@ def test_by_default_the_admin_service_listens_on_loopback() -> None:
 def test_the_admin_service_may_be_off() -> None:
     for admin in ("null", "off", "false"):
         text = job_text()[:-1] + f', "admin": {admin}}}'
-        plan = resolve(parse_job(text), source=NoSource())
+        plan = configure(parse_job(text))
         assert plan.admin is None
         assert service_facts(plan.admin) == "off"
 
@@ -169,7 +168,7 @@ def test_an_admin_service_beyond_loopback_has_a_token_and_tls(tmp_path: Path) ->
         "tls": {"cert": "c.pem", "key": "k.pem"},
     }
     file = write_job(tmp_path, admin=admin)
-    plan = resolve(load_job(file, {"ADMIN_TOKEN": "correct-horse"}), source=NoSource())
+    plan = configure(load_job(file, {"ADMIN_TOKEN": "correct-horse"}))
     assert plan.admin is not None
     assert (plan.admin.host, plan.admin.port) == ("192.0.2.1", 7000)
     assert "correct-horse" not in repr(plan.admin)
@@ -256,8 +255,8 @@ def test_a_plan_makes_any_number_of_shards(shards: int) -> None:
     plan = plan_of(**changes, train={"shards": 2})
     expected = plan_of(**changes, train={"shards": shards}).shards
     assert plan.shard_specs(shards) == expected
-    assert resolve(
-        parse_job(job_text(**changes)), source=NoSource(), shards=shards
+    assert configure(
+        parse_job(job_text(**changes)), shards=shards
     ).shards == expected  # fmt: skip
     by_hand = spread(plan.shards, shards)
     assert dense_of(by_hand) == dense_of(expected)
@@ -299,7 +298,7 @@ def test_the_commented_sections_of_an_example_work(name: str) -> None:
     job = parse_job(
         plain + hints, folder=EXAMPLES, environment={"TRILITH_ADMIN_TOKEN": "0123-4567"}
     )
-    plan = resolve(job, source=NoSource())
+    plan = configure(job)
     assert plan.store is not None
     assert Path(plan.store.url).parent == EXAMPLES.parent / "runs"
     assert plan.admin is not None

@@ -15,8 +15,7 @@ from tests.e2e.test_closed_loop import LOOP
 from tests.ingest.log.logs import writer
 from trilith.job import load_job, parse_job
 from trilith.job.errors import JobFileError
-from trilith.job.opening.source import NoSource
-from trilith.job.planner import resolve
+from trilith.job.planner import configure, resolve
 from trilith.serving.client import PredictClient
 
 if TYPE_CHECKING:
@@ -114,7 +113,7 @@ def loop_on(folder: Path, slate_size: int, **changes: Any) -> Plan:
         for name in ("user", "item", "brand")
     ]
     job = write_job(folder, **{**LOOP, **changes}, features=features, statistics="auto")
-    return resolve(load_job(job), source=None if rows else NoSource())
+    return (resolve if rows else configure)(load_job(job))
 
 
 def inputs_of(plan: Plan) -> list[str]:

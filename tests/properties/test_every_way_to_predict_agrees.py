@@ -20,6 +20,8 @@ from tests.more import more
 from tests.seeds import seed_of
 from tests.web import Web
 from trilith.base.clock import SystemClock
+from trilith.job import load_job
+from trilith.job.planner import configure
 from trilith.model.columns.packed import unpacked
 from trilith.serving.client import PredictClient
 from trilith.serving.predict.query import QueryRules, read_query
@@ -157,9 +159,11 @@ def records_of(
 
 
 @contextmanager
-def served(model):
-    predictor = model.predictor(SystemClock())
-    server = start_server(predictor, SystemClock(), replace(model.plan.serve, http_port=0))
+def served(job):
+    predictor = stored(job).predictor(SystemClock())
+    server = start_server(
+        predictor, SystemClock(), replace(configure(load_job(job)).serve, http_port=0)
+    )
     try:
         web = Web(http_url(server))
         with (
@@ -220,7 +224,7 @@ def test_every_way_to_predict_gives_the_same_numbers(tmp_path, number, form, cou
     records = records_of(slates, form)
     rng.shuffle(records)
     found: dict[str, list[np.ndarray]] = {way: [] for way in ("gRPC", "packed", "HTTP", "ONNX")}
-    with served(model) as (predictor, target, client, post):
+    with served(job) as (predictor, target, client, post):
         for slate in slates:
             at_us = slate.at_s * 1_000_000
             context, *candidates = (
@@ -256,7 +260,7 @@ def test_every_way_to_predict_gives_the_same_numbers(tmp_path, number, form, cou
                     named.probabilities[at], abs=TOLERANCE
                 )
         ways = {way: np.concatenate(parts) for way, parts in found.items()}
-        answers = model.plan.examples.answers
+        answers = model.spec.examples.answers
         ways["score"] = scored(job, records, answers)
         ways["score --target"] = scored(job, records, answers, "--target", target)
     assert np.ptp(ways["gRPC"][:, 0]) > 100 * TOLERANCE

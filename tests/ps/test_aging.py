@@ -10,7 +10,7 @@ from tests.e2e.jobs import job_text
 from tests.ps.kalman_reference import Filter, Log, shard_of
 from trilith.base.errors import SpecError
 from trilith.job import parse_job
-from trilith.job.plan import TrainedModel
+from trilith.job.model_spec import TrainedModel
 from trilith.job.planner import resolve
 from trilith.ps.client import RoutingClient
 from trilith.ps.dense.spec import DenseSpec

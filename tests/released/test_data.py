@@ -24,7 +24,7 @@ from tests.released.loops import ITEMS, USERS, happened, logged_statistics, send
 from trilith.base.clock import SystemClock
 from trilith.ingest.log.streams import LogStreams
 from trilith.job import load_job
-from trilith.job.plan import TrainedModel
+from trilith.job.model_spec import TrainedModel
 from trilith.job.planner import resolve
 from trilith.ps.store.catalog import CheckpointCatalog
 from trilith.ps.store.opening import open_location

@@ -22,12 +22,13 @@ from tests.simulation.stream import Stream, plan_for
 from tests.simulation.threads import Event, Future, WaitQueue
 from trilith.base.errors import JobBusyError, PsError, SpecError, StoreInUseError
 from trilith.cluster.admin.job_target import JobTarget
-from trilith.cluster.coordinator import checkpoint_store, holds, ownership, trainers
+from trilith.cluster.coordinator import holds, ownership, trainers
 from trilith.cluster.coordinator.coordinator import Coordinator
 from trilith.cluster.coordinator.operations import retirement
 from trilith.cluster.coordinator.operations.retirement import Retirement
 from trilith.cluster.coordinator.parallelism import WorkerLimit
 from trilith.cluster.fleet.job_processes import make_replica, make_worker
+from trilith.engine import checkpoint_store
 from trilith.ps.server.concurrent_shard import ShardServerLimits
 from trilith.ps.server.shard_server import ShardServer
 from trilith.ps.server.unattended import UnattendedEpochs

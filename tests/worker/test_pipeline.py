@@ -25,7 +25,7 @@ from tests.worker.learning import (
 from tests.worker.learning import make_shard as learning_shard
 from trilith.base.clock import SystemClock
 from trilith.base.errors import ShardUnavailableError
-from trilith.job.plan import spread
+from trilith.job.model_spec import spread
 from trilith.model.models.counting import Counting
 from trilith.model.models.registry import build_model
 from trilith.ps.client import RoutingClient

@@ -14,7 +14,7 @@ from tests.worker.learning import FEATURES, TABLE, learn, prepared, ready, recor
 from trilith.base.clock import ManualClock
 from trilith.base.errors import NotLeadingError, ShapeError, StaleGenerationError, TableFullError
 from trilith.job import parse_job
-from trilith.job.plan import TrainedModel
+from trilith.job.model_spec import TrainedModel
 from trilith.job.planner import resolve
 from trilith.job.warmup import warm_up_learner
 from trilith.model.features.flatten import flat_places, flatten

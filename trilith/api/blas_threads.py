@@ -14,7 +14,7 @@ from trilith.model.models.recommender import Recommending
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from trilith.job.plan import Plan
+    from trilith.job.model_spec import ModelSpec
 
 
 class _Limit:
@@ -44,7 +44,7 @@ class _Limit:
 one_blas_thread = _Limit().held
 
 
-def blas_threads_for(plan: Plan) -> AbstractContextManager[None]:
+def blas_threads_for(plan: ModelSpec) -> AbstractContextManager[None]:
     """Limit a recommender, whose products are always small. Other jobs use the program's thread count."""
     return one_blas_thread() if isinstance(plan.make_model(), Recommending) else nullcontext()
 

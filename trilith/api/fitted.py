@@ -15,7 +15,6 @@ from trilith.api.blas_threads import one_blas_thread
 from trilith.api.errors import warn
 from trilith.api.frames import Frame
 from trilith.api.inferred_features import Guesses, undecided_columns
-from trilith.api.inline import saving
 from trilith.api.inline.choices import InlineChooser
 from trilith.api.inline.recommendations import InlineRecommender
 from trilith.api.inline.served_inputs import ServedInputs
@@ -26,11 +25,11 @@ from trilith.api.progress_line import progress_line
 from trilith.base.clock import SystemClock
 from trilith.base.errors import SpecError, TrilithError
 from trilith.base.interrupts import deferred_interrupts
+from trilith.engine.engine import Engine
 from trilith.ingest.errors import RecordsError
 from trilith.ingest.joiner.spec import REQUEST
-from trilith.ingest.sources.memory import MemorySource
 from trilith.job.data_notes.ids import rounded_ids
-from trilith.job.data_notes.slates import undeclared_slates
+from trilith.job.opening.runtime import init_section
 from trilith.job.schema.compatibility import require, setting_warnings
 from trilith.job.schema.document import url_or_path
 from trilith.model.columns.arrow import plain
@@ -44,7 +43,6 @@ if TYPE_CHECKING:
     from collections.abc import Callable
     from pathlib import Path
 
-    from trilith.api.inline.engine import InlineEngine
     from trilith.api.input_data import FileData
     from trilith.api.model_keys import Keys
     from trilith.ingest.stream.events import Source
@@ -64,7 +62,7 @@ _NO_DELAY = "a label delay ends with each call; pass a table that spans much mor
 class Fitted:
     """An engine with the keys that it was built from, including the inferred kinds."""
 
-    def __init__(self, keys: Keys, job: LoadedJob, engine: InlineEngine, given: Keys) -> None:
+    def __init__(self, keys: Keys, job: LoadedJob, engine: Engine, given: Keys) -> None:
         self._given, self.guesses = given, Guesses(given, keys)
         # All records that the model has trained on, or None if its features are final.
         self._first_records: list[Keys] | None = None
@@ -72,7 +70,7 @@ class Fitted:
         # Whether a column of choose() varied among the candidates, or else was in the context.
         self.varies: Keys = {}
         self._undecided = undecided_columns(given, keys["features"])
-        label, reader = engine.plan.examples.label, engine.plan.examples.impressions
+        label, reader = engine.spec.examples.label, engine.spec.examples.impressions
         self.label = (getattr(label, "click", None) or label).columns[0]
         names = () if reader is None else reader.inputs
         self._served = ServedInputs(packed_name(names), len(names)) if names else None
@@ -96,19 +94,26 @@ class Fitted:
             is_attribute = entry["name"] in (bandit.get("attributes") or ())
             varies = {**varies, entry.get("column") or entry["name"]: is_attribute}
         keys = opened.keys_with_kinds(varies)
-        # A job's warm start needs a store, but this one is never opened.
-        store = {"store": {"url": "memory://unused"}} if keys.get("init_from") else {}
+        init_from = None
+        if keys.get("init_from"):
+            init_from = init_section(job_of(with_tables_as_source(keys), folder))
+        keys = {key: value for key, value in keys.items() if key != "init_from"}
         if (pairs := earlier.get("pairs")) and given.get("pairs", "auto") == "auto":
             # If the earlier model's pairs do not suit this one, planning reports the difference.
             with suppress(TrilithError):
-                opened.plan(job_of(with_tables_as_source(keys | {"pairs": pairs}) | store, folder))
+                opened.plan(job_of(with_tables_as_source(keys | {"pairs": pairs}), folder))
                 keys = keys | {"pairs": pairs}
-        plan = opened.plan(job_of(with_tables_as_source(keys) | store, folder))
+        job = job_of(with_tables_as_source(keys), folder)
+        plan = opened.plan(job)
         if FROM_ONE in plan.examples.encodings.values():
             warn("the label 2 is read as positive, and 1 as negative; to choose, pass positive_if")
-        keys = {key: value for key, value in keys.items() if key != "init_from"}
-        job = job_of(with_tables_as_source(keys), folder)
-        fitted = cls(keys, job, saving.new_engine(plan, SystemClock(), warn), given)
+        if init_from is None:
+            engine = Engine(plan.with_pinned_encoders(), SystemClock())
+        else:
+            from trilith.engine.storing import warm_start_engine
+
+            engine = warm_start_engine(plan, init_from, SystemClock(), warn)
+        fitted = cls(keys, job, engine, given)
         fitted._first_records, fitted.varies = [], varies
         return fitted
 
@@ -120,17 +125,17 @@ class Fitted:
 
     @cached_property
     def heads(self) -> tuple[str, ...]:
-        return self.engine.plan.examples.label.loss.heads
+        return self.engine.spec.examples.label.loss.heads
 
     @cached_property
     def recommender(self) -> InlineRecommender:
-        return InlineRecommender(self.engine, self._served)
+        return InlineRecommender(self.engine, self.job.settings.serve, self._served)
 
     @cached_property
     def chooser(self) -> InlineChooser:
-        return InlineChooser(self.engine)
+        return InlineChooser(self.engine, self.job.settings.serve)
 
-    def flushed(self) -> InlineEngine:
+    def flushed(self) -> Engine:
         if self._single is not None:
             self._single.flush()
         return self.engine
@@ -140,7 +145,7 @@ class Fitted:
         if not self.single_calls:
             require(self.job.document, "Model.learn_one", SpecError)
             self._check_settings("Model.learn_one", "DataFrame")
-        label = (examples := self.engine.plan.examples).label
+        label = (examples := self.engine.spec.examples).label
         if isinstance(label, EventWeights) and label.click and self.label not in record:
             unread = record.keys() - {*examples.columns, *examples.optional_columns, REQUEST}
             TableData([record], self._given, self.job.document.folder).check_label(label, unread)
@@ -162,10 +167,9 @@ class Fitted:
             guesses.report(contradicted)
         fitted.single_calls += 1
         if fitted.single_calls.bit_count() == 1:  # these checks are too slow for every record
-            plan = fitted.engine.plan
             fitted.check_metrics()
             floats = {name: [one] for name, one in record.items() if isinstance(one, float)}
-            for note in rounded_ids(plan.examples.features, pa.table(floats)):
+            for note in rounded_ids(fitted.engine.spec.examples.features, pa.table(floats)):
                 warn(note)
         if not fitted.single_calls % _MEMORY_CHECK_CALLS:
             fitted.check_memory()
@@ -207,7 +211,7 @@ class Fitted:
 
     def _served_inputs(self, frame: Frame) -> dict[str, Column]:
         """Return the column with the inputs that a feed has served for some records, if they have request IDs."""
-        names = REQUEST, self.engine.plan.examples.label.columns[0]
+        names = REQUEST, self.engine.spec.examples.label.columns[0]
         if not self._served or not {*names} <= {*frame.names} or self._served.column in frame.names:
             return {}
         table = frame.table(names)
@@ -266,11 +270,11 @@ class Fitted:
     def _table(self, data: TableData, suffix: str) -> tuple[Source, int]:
         """Return a table as a source, with the number of passes to reach."""
         engine, (earlier, its_suffix, its_passes) = self.engine, self._unfinished or ("", "", 0)
-        source = data.source(self.job, engine.plan, its_suffix) if earlier else None
+        source = data.source(self.job, engine.spec, its_suffix) if earlier else None
         if source is None or source.partitions()[0] != earlier:
-            source, its_suffix, its_passes = data.source(self.job, engine.plan, suffix), suffix, 0
+            source, its_suffix, its_passes = data.source(self.job, engine.spec, suffix), suffix, 0
         [name], length = source.partitions(), offsets_of(self.job, data.frame.rows)
-        passes = engine.tables.reopen(name, length, engine.plan.train.passes)
+        passes = engine.tables.reopen(name, length, engine.spec.train.passes)
         self._unfinished = name, its_suffix, its_passes or passes
         return source, its_passes or passes
 
@@ -278,7 +282,7 @@ class Fitted:
         self, data: TableData | FileData, interrupt: Callable[[], None], *, is_first: bool
     ) -> None:
         engine = self.engine
-        plan, ledger = engine.plan, engine.ledger
+        spec, ledger = engine.spec, engine.ledger
         rows = data.frame.rows if isinstance(data, TableData) else None
         if rows == 0:
             if is_first:
@@ -286,7 +290,7 @@ class Fitted:
             return
         unfinished, is_resumed = self._unfinished, False
         is_few = not is_first and rows is not None and rows < FEW_ROWS
-        passes, records = plan.train.passes, engine.shards[0].trained.records
+        passes, records = spec.train.passes, engine.shards[0].trained.records
         uses = {"DataFrame": rows, "short DataFrame": rows and rows < FIRST_REPLAY}
         self._check_settings(*filter(uses.get, uses))
         self._first_records = None
@@ -297,14 +301,9 @@ class Fitted:
             source, passes = self._table(data, f"-{records}" if is_few else "")
             is_resumed = self._unfinished == unfinished
         else:
-            source = data.source(self.job, plan)
-        notes = plan.data_notes(source) if is_first and plan.data_notes else ()
-        if is_first and isinstance(source, MemorySource):  # a table has no preview
-            notes = [
-                *notes,
-                *undeclared_slates(plan.examples, (x.columns for x in source.read("", 0))),
-            ]
-        for note in (*plan.warnings, *notes):
+            source = data.source(self.job, spec)
+        notes = data.notes(self.job, spec, source) if is_first else ()
+        for note in (*spec.warnings, *notes):
             self._warn_once(note)
         before, reasons = ledger.examples, ledger.quarantine.reasons
         counted, began_us = replace(ledger.counters), engine.event_ts_us
@@ -319,11 +318,11 @@ class Fitted:
         for reason, count in ledger.quarantine.reasons.items():
             if new := count - reasons.get(reason, 0):
                 warn(f"{new:,} records were skipped: {reason}")
-        delay_us = (plan.train.delay and plan.train.delay.delay_us) or 0
+        delay_us = (spec.train.delay and spec.train.delay.delay_us) or 0
         is_short = 0 < engine.event_ts_us - began_us < delay_us
         self.check_metrics(ignores_delay=is_short and not is_resumed)
         metrics = ledger.metrics
-        has_repeated = metrics.unchecked > unchecked and plan.train.early_stopping and not is_first
+        has_repeated = metrics.unchecked > unchecked and spec.train.early_stopping and not is_first
         if has_repeated and metrics.unchecked >= _RISKY_PASSES * metrics.totals().examples:
             self._warn_once(f"the model may be overfitted: {OVERFITTED}")
         self.check_memory()

@@ -22,10 +22,11 @@ from trilith.ingest.sources.passes import passes_done
 from trilith.ingest.sources.stored_columns import locate
 from trilith.ingest.stream.hashing import mixed
 from trilith.job.data_notes.ids import rounded_ids
+from trilith.job.data_notes.notes import data_notes
+from trilith.job.data_notes.slates import undeclared_slates
+from trilith.job.model_spec import ModelSpec, source_columns
 from trilith.job.opening.file import FORMATS, FileOfJob
-from trilith.job.opening.stages import open_staged
-from trilith.job.plan import source_columns
-from trilith.job.planner import resolve
+from trilith.job.planner import open_for_training, resolve
 from trilith.job.recipe.definition import definition_of
 from trilith.job.recipe.examples import event_time_of
 from trilith.job.schema.columns import named_columns
@@ -129,21 +130,28 @@ class TableData:
         first = self._source(job, [*named_columns(job), *filter(None, [slate])])
         return resolve(job, source=self._with_negatives(job, first))
 
-    def source(self, job: LoadedJob, plan: Plan, suffix: str = "") -> Source:
+    def source(self, job: LoadedJob, spec: ModelSpec, suffix: str = "") -> Source:
         """Return the table as a source. `suffix` tells it apart from equal tables."""
         draw = job.settings.negatives and job.settings.negatives.draw
-        names = [*source_columns(plan.examples, plan.train)]
+        names = [*source_columns(spec.examples, spec.train)]
         names = [name for name in (*names, *draw.columns) if name != LABEL] if draw else names
-        for name in self._omitted(plan.examples, names):
+        for name in self._omitted(spec.examples, names):
             self.frame.add(name, pa.nulls(self.frame.rows))
         self._check(names)
-        source = self._source(job, [*names, *plan.examples.optional_columns])
-        for note in rounded_ids(plan.examples.features, source.table):
+        source = self._source(job, [*names, *spec.examples.optional_columns])
+        for note in rounded_ids(spec.examples.features, source.table):
             warn(note)
         if self.shuffles and job.settings.event_time is None:
             source.name = _name_in_any_order(source.table) or source.name
         source.name += suffix
         return self._with_negatives(job, source)
+
+    def notes(self, job: LoadedJob, spec: ModelSpec, source: Source) -> list[str]:
+        """Return warnings about the first records of the table's source."""
+        notes = data_notes(job, spec.examples, source, workers=spec.train.workers)
+        if isinstance(source, MemorySource):  # a table has no preview
+            notes += undeclared_slates(spec.examples, (x.columns for x in source.read("", 0)))
+        return notes
 
     def records(
         self, examples: ExampleSpec, now_us: int, trained_until_us: int
@@ -278,12 +286,14 @@ class FileData:
         """Return the plan of a job that reads these files. Raises JobFileError or SourceError."""
         return resolve(self._job(job.document.root))
 
-    def source(self, job: LoadedJob, plan: Plan) -> Source:
+    def source(self, job: LoadedJob, spec: ModelSpec) -> Source:
         """Return the files as a source."""
-        own, needed = self._job(job.document.root), source_columns(plan.examples, plan.train)
-        also = [name for name in plan.examples.optional_columns if name not in needed]
-        errors = ErrorLocations(own.document)
-        return open_staged(own, needed, errors, also=also, follow=False)
+        return open_for_training(self._job(job.document.root), spec.train, spec.examples)
+
+    def notes(self, job: LoadedJob, spec: ModelSpec, source: Source) -> list[str]:
+        """Return warnings about the first records of the files."""
+        own = self._job(job.document.root)
+        return data_notes(own, spec.examples, source, workers=spec.train.workers)
 
     def records(
         self, examples: ExampleSpec, now_us: int, trained_until_us: int

@@ -18,8 +18,8 @@ from trilith.api.frames import is_table
 from trilith.api.inline.saving import EngineCopy
 from trilith.api.input_data import job_plan, with_another_pass
 from trilith.api.iterable_events import IterableEvents
+from trilith.api.loading import load, model_of_copy
 from trilith.api.loop import Loop
-from trilith.api.model import load, model_of_copy
 from trilith.api.model_keys import job_of, plain_keys
 from trilith.api.progress_line import progress_line
 from trilith.base.clock import SystemClock

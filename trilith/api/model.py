@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import html
-import json
 import os
 import threading
 import uuid
@@ -16,7 +15,7 @@ import numpy as np
 import pyarrow as pa
 import yaml
 
-from trilith.api import saved_folder, saved_model
+from trilith.api import saved_folder
 from trilith.api.blas_threads import one_blas_thread
 from trilith.api.errors import NotFittedError, warn
 from trilith.api.fitted import Fitted
@@ -38,29 +37,25 @@ from trilith.api.progress_line import progress_line
 from trilith.base.clock import SystemClock
 from trilith.base.errors import SpecError
 from trilith.ingest.errors import RecordsError
-from trilith.job.opening.source import NoSource
-from trilith.job.planner import resolve
 from trilith.job.recipe.intercept import INTERCEPT
 from trilith.job.schema.problems import did_you_mean
+from trilith.job.spec_builder import build_spec
 from trilith.model.assembly.event_time import OffsetClock
 from trilith.serving.recommend.messages import recommend_request, similar_texts
 from trilith.tools.report.outcome import outcome
 from trilith.tools.report.page import render_page
 from trilith.tools.report.run import Run
 from trilith.tools.report.run_page import run_page
-from trilith.tools.stored_model import stored_checkpoint
 from trilith.worker.metrics.verdict import verdict_on
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
 
-    from trilith.api.inline.engine import InlineEngine
     from trilith.api.inline.recommendations import InlineRecommender
-    from trilith.api.inline.saving import EngineCopy
     from trilith.api.input_data import FileData
     from trilith.api.model_keys import Keys
     from trilith.base.arrays import F32
-    from trilith.ps.store.definition import Definition
+    from trilith.engine.engine import Engine
     from trilith.serving.exploration.policies import Explore, Slate
     from trilith.serving.recommend.messages import Recommendation, Where
     from trilith.serving.requests import FeatureValue
@@ -176,7 +171,7 @@ class Model:
         engine = self._engine("predict")
         opened = input_data(data, self._keys, self._folder)
         reader, chunks = opened.records(
-            engine.plan.examples, engine.clock.now_us(), engine.event_ts_us
+            engine.spec.examples, engine.clock.now_us(), engine.event_ts_us
         )
         if reader.lacks_time:
             warn("the data has no time column, so features of the time use the current time")
@@ -354,7 +349,7 @@ class Model:
         first data, unless you pass `metrics={"window": "1d"}`. The latest 1,000 windows are kept.
         """
         windows = self._outcome("history")["windows"]
-        clock = self._engine("history").plan.examples.event_time
+        clock = self._engine("history").spec.examples.event_time
         kind: Any
         step, kind = 1, pa.timestamp("us", "UTC")
         if isinstance(clock, OffsetClock):
@@ -380,14 +375,14 @@ class Model:
         """Return an Arrow table with a feature's original values (`id`), linear `weight` and `embedding`."""
         engine = self._engine("embeddings")
         require_keys(self._keys, "Model.embeddings")
-        known = {one.name: one for one in engine.plan.examples.features.with_fids}
+        known = {one.name: one for one in engine.spec.examples.features.with_fids}
         if feature not in known:
             raise SpecError(
                 f"there is no feature {feature} with embeddings{did_you_mean(feature, known)}; there "
                 f"are {', '.join(known) or 'none'}"
             )
         table, unknown = engine.ids.embeddings(
-            known[feature], engine.plan.make_model().leading_zeros
+            known[feature], engine.spec.make_model().leading_zeros
         )
         if unknown:
             warn(
@@ -421,9 +416,9 @@ class Model:
     def report(self) -> str:
         """Return the model's report as an HTML page. A notebook shows it in place of the model."""
         engine, found = self._engine("report"), self._outcome("report")
-        clock = engine.plan.examples.event_time
+        clock = engine.spec.examples.event_time
         run = Run(
-            name=engine.plan.name,
+            name=engine.spec.name,
             metrics=engine.ledger.metrics,
             final=engine.progress(),
             history=(),
@@ -470,7 +465,7 @@ class Model:
         if state["model"] is not None:
             keys, copy = state["model"]
             job = job_of(with_tables_as_source(keys), self._folder)
-            engine = saving.from_copy(resolve(job, source=NoSource()), copy, SystemClock())
+            engine = saving.from_copy(build_spec(job), copy, SystemClock())
             self._fitted = Fitted(keys, job, engine, self._given)
 
     @property
@@ -482,7 +477,7 @@ class Model:
         if self._fitted is not None:
             self._fitted.train(self._opened(data, None, self._keys, shuffle=False), is_first=True)
 
-    def _engine(self, wanted: str) -> InlineEngine:
+    def _engine(self, wanted: str) -> Engine:
         if self._fitted is None:
             raise NotFittedError(
                 f"{wanted} needs a trained model; call fit, partial_fit or learn_one"
@@ -506,7 +501,7 @@ class Model:
         engine = self._engine(wanted)
         if self._fitted is not None and self._fitted.single_calls:
             self._fitted.check_metrics()
-        return outcome(engine.plan.name, engine.progress(), engine.ledger.metrics, None)
+        return outcome(engine.spec.name, engine.progress(), engine.ledger.metrics, None)
 
     def _opened(self, data: Any, y: Any, keys: Keys, shuffle: bool) -> TableData | FileData:
         self._check_label(y)
@@ -532,53 +527,6 @@ class Model:
         """Return an untrained model whose feature kinds come from these records."""
         data = TableData(records, self._given, self._folder)
         return Fitted.new(data, self._given, self._folder, self._varies)
-
-
-def load(
-    path: str | os.PathLike[str],
-    *,
-    job: str | os.PathLike[str] | None = None,
-    checkpoint: int | str | None = None,
-    allow_code: bool = True,
-) -> Model:
-    """Open a saved model or the model of any job. Nothing is written, so the job may be running.
-
-    path: The folder of Model.save(), a job file, or the folder or URL of a checkpoint store.
-    job: The store's job file, if the store is from a release that did not record the model's settings.
-    checkpoint: A model version or the name of a snapshot. The default is the newest checkpoint.
-    allow_code: If False, raise SpecError instead of importing the functions or PyTorch module that a model names.
-    """
-    found = saved_model.find(os.fspath(path), None if job is None else os.fspath(job))
-    loaded = job_of(found.keys, found.folder, os.fspath(path))
-    if not allow_code:
-        saved_model.reject_code(loaded)
-    which = None if checkpoint is None else str(checkpoint)
-    location, manifest = stored_checkpoint(found.store, which, warn)
-    plan = resolve(loaded, source=NoSource())
-    engine = saving.from_store(plan, location, manifest, SystemClock(), warn)
-    if "://" not in found.store:
-        engine.ids.values.update(saved_folder.read_ids(Path(found.store).parent))
-    keys, model = _as_given(found.keys), Model.__new__(Model)
-    model.__setstate__(
-        {"given": keys, "folder": found.folder, "model": None, "services": found.services}
-    )
-    model._fitted = Fitted(keys, loaded, engine, keys)  # noqa: SLF001
-    return model
-
-
-def model_of_copy(definition: Definition, copy: EngineCopy) -> Model:
-    """Return a Model with the state of a job that has no store."""
-    keys, model = _as_given(json.loads(definition.text)), Model.__new__(Model)
-    model.__setstate__({"given": keys, "folder": Path(definition.folder), "model": (keys, copy)})
-    return model
-
-
-def _as_given(definition: Keys) -> Keys:
-    """Return a definition's keys without the format and path of its source, which each call brings."""
-    source = {
-        key: one for key, one in definition["source"].items() if key not in ("format", "path")
-    }
-    return {**definition, "source": source}
 
 
 def _record(x: Any) -> dict[str, Any]:

@@ -23,11 +23,11 @@ import pyarrow.parquet as pq
 import xxhash
 
 from trilith.api.errors import warn
-from trilith.api.inline.saving import to_store
 from trilith.api.saved_job import EMPTY, HEADER, MARK, job_text, source_folder
 from trilith.base.errors import SpecError, StoreError
 from trilith.base.interrupts import deferred_interrupts
-from trilith.job.plan import source_columns
+from trilith.engine.storing import to_store
+from trilith.job.model_spec import source_columns
 from trilith.job.recipe.definition import DATA_FOLDER, code_of, definition_of
 from trilith.ps.store.definition import Definition, read_definition
 from trilith.ps.store.opening import open_location
@@ -35,17 +35,15 @@ from trilith.ps.store.opening import open_location
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
-    from trilith.api.inline.engine import InlineEngine
     from trilith.api.model_keys import Keys
+    from trilith.engine.engine import Engine
     from trilith.job.schema.job_file import LoadedJob
 
 JOB, STORE, IDS = "job.yaml", "store", "ids"
 _RECORD = "saved.json"
 
 
-def save(
-    engine: InlineEngine, job: LoadedJob, folder: Path, services: str, *, overwrite: bool
-) -> None:
+def save(engine: Engine, job: LoadedJob, folder: Path, services: str, *, overwrite: bool) -> None:
     """Write a model to a folder. Raises SpecError, StoreError or OSError, and then the earlier save still opens.
 
     services: The job's other keys as YAML, for a folder that has no job file yet.
@@ -142,7 +140,7 @@ def _foreign(path: Path) -> SpecError:
     return SpecError(f"save() did not write {path}, and would replace it; choose another folder")
 
 
-def _keys(engine: InlineEngine, job: LoadedJob, source: str) -> Keys:
+def _keys(engine: Engine, job: LoadedJob, source: str) -> Keys:
     keys, root = definition_of(job), job.document.root
     keys["source"]["path"] = source
     keys |= {name: root[name] for name in ("serve", "guard", "cluster") if name in root}
@@ -153,9 +151,7 @@ def _keys(engine: InlineEngine, job: LoadedJob, source: str) -> Keys:
     return {**keys, "store": {"url": STORE}}
 
 
-def _write_files(
-    engine: InlineEngine, job: LoadedJob, stage: Path, folder: Path, source: str
-) -> None:
+def _write_files(engine: Engine, job: LoadedJob, stage: Path, folder: Path, source: str) -> None:
     """Write the empty source, the IDs and the model's Python modules to `stage`, on their way to `folder`."""
 
     def staged(name: str | Path) -> Path:
@@ -163,7 +159,7 @@ def _write_files(
         return stage / name
 
     draw = job.settings.negatives and job.settings.negatives.draw
-    columns = source_columns(engine.plan.examples, engine.plan.train)
+    columns = source_columns(engine.spec.examples, engine.spec.train)
     empty = dict.fromkeys([*columns, *(draw.columns if draw else ())], pa.array([], pa.string()))
     pq.write_table(pa.table(empty), staged(f"{source}/{EMPTY}"))
     engine.ids.settle()

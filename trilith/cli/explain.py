@@ -16,7 +16,8 @@ if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
     from pathlib import Path
 
-    from trilith.job.plan import Plan
+    from trilith.job.model_spec import ModelSpec
+    from trilith.job.plan import JobConfig
     from trilith.model.explanation import Contribution
     from trilith.ps.features import Features
     from trilith.ps.status import InspectedSlot
@@ -115,15 +116,14 @@ def explain(
         _show_prediction(plan, slate, epoch, target, label, as_json=as_json, access=access)
 
 
-def _plan(job_file: Path, store: str | None) -> Plan:
+def _plan(job_file: Path, store: str | None) -> JobConfig:
     from trilith.job import load_job
-    from trilith.job.opening.source import NoSource
-    from trilith.job.planner import resolve
+    from trilith.job.planner import configure
     from trilith.job.schema.compatibility import require
 
     job = load_job(job_file)
     require(job.document, "explain")
-    return resolve(job, source=NoSource(), store=store)
+    return configure(job, store=store)
 
 
 class _Slate(NamedTuple):
@@ -134,7 +134,7 @@ class _Slate(NamedTuple):
     beside: Sequence[Mapping[str, FeatureValue]]
 
 
-def _slate(plan: Plan, context: list[str], candidate: list[str], beside: list[str]) -> _Slate:
+def _slate(plan: ModelSpec, context: list[str], candidate: list[str], beside: list[str]) -> _Slate:
     """Parse the candidate options. Warn if the model compares items but no other item was given."""
     from trilith.cli.predict import candidates_in, merged
     from trilith.serving.predict.inputs import input_fields
@@ -154,7 +154,7 @@ def _slate(plan: Plan, context: list[str], candidate: list[str], beside: list[st
 
 
 def _show_prediction(
-    plan: Plan,
+    plan: JobConfig,
     slate: _Slate,
     epoch: str | None,
     target: list[str] | None,
@@ -189,14 +189,16 @@ def _from_server(
         return client.explain(slate.context, slate.candidate, beside=slate.beside, label=label)
 
 
-def _from_store(plan: Plan, slate: _Slate, epoch: str | None, label: str) -> ExplainedPrediction:
+def _from_store(
+    plan: JobConfig, slate: _Slate, epoch: str | None, label: str
+) -> ExplainedPrediction:
     from trilith.base.clock import SystemClock
+    from trilith.job.opening.checkpoint import open_checkpoint
     from trilith.serving.predict.query import QueryRules, read_query
     from trilith.serving.requests import named_request
-    from trilith.tools.stored_model import load_stored_model
 
     clock = SystemClock()
-    model = load_stored_model(plan, epoch, clock, lambda line: typer.echo(line, err=True))
+    model = open_checkpoint(plan, plan.store_url, epoch, lambda line: typer.echo(line, err=True))
     predictor = model.predictor(clock)
     candidates = [slate.candidate, *slate.beside]
     rules = QueryRules(predictor.fields, len(candidates))
@@ -204,7 +206,7 @@ def _from_store(plan: Plan, slate: _Slate, epoch: str | None, label: str) -> Exp
     return predictor.explain(query, label)
 
 
-def _values(plan: Plan, example: Mapping[str, FeatureValue]) -> dict[str, str]:
+def _values(plan: ModelSpec, example: Mapping[str, FeatureValue]) -> dict[str, str]:
     """Return each feature's value as display text. A feature cross shows the values that it combines."""
     from trilith.cli.predict import shown
 
@@ -223,7 +225,7 @@ def _values(plan: Plan, example: Mapping[str, FeatureValue]) -> dict[str, str]:
     return {name: value(name) for name in features}
 
 
-def _computed(plan: Plan, example: Mapping[str, FeatureValue]) -> dict[str, FeatureValue]:
+def _computed(plan: ModelSpec, example: Mapping[str, FeatureValue]) -> dict[str, FeatureValue]:
     from trilith.model.columns.values import python_value
     from trilith.serving.predict.inputs import input_fields
     from trilith.serving.predict.query import QueryRules, read_query
@@ -243,7 +245,9 @@ def _computed(plan: Plan, example: Mapping[str, FeatureValue]) -> dict[str, Feat
     }
 
 
-def _grouped(plan: Plan, contributions: Sequence[Contribution]) -> list[tuple[Contribution, int]]:
+def _grouped(
+    plan: ModelSpec, contributions: Sequence[Contribution]
+) -> list[tuple[Contribution, int]]:
     """Sum the contributions of the statistics of each ID feature or pair, and return each sum's size.
 
     Counts are matched by name, such as "item click rate 1h rank", because a server may track other pairs.
@@ -271,7 +275,7 @@ def _grouped(plan: Plan, contributions: Sequence[Contribution]) -> list[tuple[Co
 
 
 def _as_object(
-    plan: Plan, example: Mapping[str, FeatureValue], found: ExplainedPrediction
+    plan: ModelSpec, example: Mapping[str, FeatureValue], found: ExplainedPrediction
 ) -> dict[str, Any]:
     from trilith.cli.predict import version_json
 
@@ -296,7 +300,7 @@ def _as_object(
 
 
 def _table(
-    plan: Plan, example: Mapping[str, FeatureValue], found: ExplainedPrediction, label: str
+    plan: ModelSpec, example: Mapping[str, FeatureValue], found: ExplainedPrediction, label: str
 ) -> Any:
     from rich.table import Table
 
@@ -324,7 +328,9 @@ def _table(
     return table
 
 
-def _show_heaviest(plan: Plan, slot: str, rows: int, epoch: str | None, *, as_json: bool) -> None:
+def _show_heaviest(
+    plan: JobConfig, slot: str, rows: int, epoch: str | None, *, as_json: bool
+) -> None:
     from trilith.base.errors import NoStoreError
     from trilith.cli.admin.inspection import slots_object
     from trilith.cli.terminal.console import console

@@ -13,7 +13,7 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
     from pathlib import Path
 
-    from trilith.job.plan import Plan
+    from trilith.job.plan import JobConfig
     from trilith.serving.config import ServingConfig
     from trilith.serving.predict.predictor import Predictor
     from trilith.serving.replica.replica import Replica
@@ -70,17 +70,16 @@ def serve_frozen(
     # With --listen or --part, do not open the job file's ports for predictions.
     replicas = int(options.listen is None and options.part is None)
     with served_job(job_file, http=options.http, replicas=replicas) as job:
-        from trilith.job.opening.source import NoSource
-        from trilith.job.planner import resolve
+        from trilith.job.planner import configure
         from trilith.job.schema.compatibility import require
 
-        plan = resolve(job, source=NoSource(), store=store)
+        plan = configure(job, store=store)
         if options.part or options.parts:
             require(job.document, "--parts", typer.BadParameter)
         _serve(plan, options, plain=plain, quiet=quiet)
 
 
-def _serve(plan: Plan, options: FrozenOptions, *, plain: bool, quiet: bool) -> None:
+def _serve(plan: JobConfig, options: FrozenOptions, *, plain: bool, quiet: bool) -> None:
     from trilith.base.clock import SystemClock
     from trilith.base.units import Routine
     from trilith.cli.predict import freshness
@@ -88,10 +87,10 @@ def _serve(plan: Plan, options: FrozenOptions, *, plain: bool, quiet: bool) -> N
     from trilith.cli.run_setup import exit_if_compiling, unless_stopped
     from trilith.cli.signals import StopOnSignal
     from trilith.cluster.fleet.job_processes import with_events
+    from trilith.job.opening.checkpoint import open_checkpoint
     from trilith.serving.errors import ConfigError
     from trilith.serving.sharded.part import NO_BUCKETS, Part
     from trilith.serving.starting import http_url
-    from trilith.tools.stored_model import load_stored_model
 
     clock = SystemClock()
     config = with_events(plan.serve, plan)
@@ -117,23 +116,18 @@ def _serve(plan: Plan, options: FrozenOptions, *, plain: bool, quiet: bool) -> N
         reporting(plan.name, plain=plain, quiet=quiet) as reporter,
     ):
         reporter.step("reading the model")
-        model = load_stored_model(
-            plan,
-            options.checkpoint,
-            clock,
-            reporter.notify,
-            shared=config.is_multiprocess,
-            buckets=buckets,
-            is_served=True,
+        checkpoint = open_checkpoint(
+            plan, plan.store_url, options.checkpoint, reporter.notify, is_served=True
         )
+        replica = checkpoint.read_replica(clock, shared=config.is_multiprocess, buckets=buckets)
         with ExitStack() as ends:
             server: AnyServer | RowsServer
             if part is not None:
-                server = _holding(model.replica, part, config, options.listen)
-                what = f"holding part {part} of {plan.name}, {model.replica.stats().rows:,} rows,"
+                server = _holding(replica, part, config, options.listen)
+                what = f"holding part {part} of {plan.name}, {replica.stats().rows:,} rows,"
             else:
-                others = _read_parts(model.replica, addresses, config) if addresses else None
-                predictor = model.predictor(clock, others)
+                others = _read_parts(replica, addresses, config) if addresses else None
+                predictor = checkpoint.spec.predictor(replica, clock, others)
                 if others is not None:
                     # Threads that wait for embeddings leave the CPU free for other predictions.
                     config = replace(config, parallel_predictions=config.threads)
@@ -151,10 +145,10 @@ def _serve(plan: Plan, options: FrozenOptions, *, plain: bool, quiet: bool) -> N
                     reporter.notify(f"serving HTTP at {url}")
                 what = f"serving {plan.name}"
             ends.callback(server.stop)
-            version = model.replica.version()
+            version = replica.version()
             fresh = freshness(version, version.staleness_s(clock.now_us()))
             reporter.notify(
-                f"{what} on {server.target}, frozen at epoch {model.manifest.at.epoch}, {fresh}; Ctrl-C stops"
+                f"{what} on {server.target}, frozen at epoch {checkpoint.manifest.at.epoch}, {fresh}; Ctrl-C stops"
             )
             signals.stop.wait()
             reporter.notify(

@@ -154,8 +154,7 @@ def init(
     from trilith.base.clock import SystemClock
     from trilith.base.redaction import printable_url
     from trilith.cli.terminal.console import console
-    from trilith.job.opening.source import NoSource
-    from trilith.job.planner import resolve
+    from trilith.job.planner import configure
     from trilith.job.schema.job_file import parse_job
     from trilith.tools.init import job_text
     from trilith.tools.init.draft import draft_job, with_pairs
@@ -212,7 +211,7 @@ def init(
             draft = with_pairs(draft)
         text = job_text.job_text(draft, name, output.name)
         job = parse_job(text, file=f"{output} (not written)", folder=output.parent.absolute())
-        resolve(job, source=NoSource())
+        configure(job)
         write_output(output, text)
     notes = list(draft.notes)
     store = job_text.store_of(name)

@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 
     from trilith.cluster.coordinator.recovery import FittedPlan
     from trilith.job.data_notes.data_facts import ColumnFacts, DataFacts
-    from trilith.job.plan import Plan
+    from trilith.job.plan import JobConfig
     from trilith.model.models.options import ModelOptions
 
 _REASONS_SHOWN = 5
@@ -61,10 +61,11 @@ def validate(
     from trilith.cluster.coordinator.recovery import check_plan
     from trilith.ingest.errors import SourceError
     from trilith.job import load_job
+    from trilith.job.data_notes.notes import data_notes
     from trilith.job.opening.feedback import check_feedback_path
     from trilith.job.opening.join import awaits_first_events
-    from trilith.job.opening.source import NoSource
-    from trilith.job.planner import resolve
+    from trilith.job.plan import Plan
+    from trilith.job.planner import configure, resolve
     from trilith.job.replica_memory import check_replica_memory
     from trilith.job.schema.document import ErrorLocations
     from trilith.ps.store.resume import ResumeSpec
@@ -74,9 +75,9 @@ def validate(
         has_data = data and not awaits_first_events(job)
         missing = None
         try:
-            plan = resolve(job, source=None if has_data else NoSource(), store=store)
+            plan = (resolve if has_data else configure)(job, store=store)
         except SourceError as error:  # describe the job before reporting this
-            plan, missing = resolve(job, source=NoSource(), store=store), error
+            plan, missing = configure(job, store=store), error
         fitted = check_plan(plan, ResumeSpec(None, tuple(reset or ())))
         check_feedback_path(job, ErrorLocations(job.document))
         check_replica_memory(fitted.plan, fitted.rows or {}, ErrorLocations(job.document))
@@ -89,9 +90,9 @@ def validate(
         found = None
         if data and not has_data:
             screen.print("data  none yet: its stream begins with the first events", soft_wrap=True)
-            for note in fitted.plan.data_notes(NoSource()) if fitted.plan.data_notes else ():
+            for note in data_notes(job, plan.examples, None, workers=plan.train.workers):
                 screen.print(f"  {note}", soft_wrap=True)
-        elif data:
+        elif isinstance(fitted.plan, Plan):
             from trilith.base import formatting
             from trilith.ingest.sources.staged import StagedSource
             from trilith.job.data_notes.data_facts import data_facts
@@ -99,8 +100,8 @@ def validate(
             # The default spinner uses characters that an ASCII terminal lacks.
             with console(stderr=True).status("checking the data", spinner="line"):
                 found = data_facts(fitted.plan)
-            if isinstance(plan.source, StagedSource):
-                until = formatting.instant(plan.source.until_us)
+            if isinstance(fitted.plan.source, StagedSource):
+                until = formatting.instant(fitted.plan.source.until_us)
                 screen.print(f"stages  history up to {until} UTC, then the live stream")
             _show_data(screen, found)
     if as_json:
@@ -132,7 +133,7 @@ def schema() -> None:
     typer.echo(json.dumps(found | {"required": required} | either, indent=2))
 
 
-def _show(screen: Console, plan: Plan, model: ModelOptions) -> None:
+def _show(screen: Console, plan: JobConfig, model: ModelOptions) -> None:
     from rich.box import SIMPLE_HEAD
     from rich.table import Table
     from rich.text import Text
@@ -268,7 +269,7 @@ def _show_columns(screen: Console, columns: Sequence[ColumnFacts]) -> None:
         screen.print(table)
 
 
-def _as_object(fitted: FittedPlan, found: DataFacts | None) -> dict[str, Any]:
+def _as_object(fitted: FittedPlan[JobConfig], found: DataFacts | None) -> dict[str, Any]:
     from dataclasses import asdict, replace
 
     from trilith.job import facts

@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from trilith.cluster.fleet.ray.cluster_run import ClusterRun
     from trilith.cluster.fleet.ray.report import JobResult
     from trilith.cluster.fleet.ray.shipping import JobText
-    from trilith.job.plan import Plan
+    from trilith.job.plan import JobConfig
     from trilith.worker.metrics.progress import RunProgress
 
 _PANEL = "On a Ray cluster"
@@ -116,7 +116,7 @@ def train_on_cluster(
     from trilith.tools.report.outcome import outcome as found_of
     from trilith.worker.metrics.heads import new_metrics
 
-    plan = job.plan(source=False)
+    plan = job.config()
     with _running(job, options) as (run, reporter, signals):
 
         def tell(progress: RunProgress) -> None:
@@ -148,7 +148,7 @@ def serve_on_cluster(job: JobText, options: ClusterOptions, *, replace: bool) ->
     """Train and serve on a cluster until a signal arrives or another command replaces the job."""
     from trilith.cluster.errors import ReplacedError
 
-    plan = job.plan(source=False)
+    plan = job.config()
     with (
         _ignoring_sighup(),
         _running(job, options, serves=True, replace=replace) as (run, reporter, signals),
@@ -173,7 +173,7 @@ def serve_on_cluster(job: JobText, options: ClusterOptions, *, replace: bool) ->
     _raise(None if poll is None else poll.failure, outcome)
 
 
-def _detach_on_hangup(run: ClusterRun, signals: StopOnSignal, plan: Plan) -> bool:
+def _detach_on_hangup(run: ClusterRun, signals: StopOnSignal, plan: JobConfig) -> bool:
     """If SIGHUP arrived, leave a serving job running on the cluster and return True."""
     if signals.signal != signal.SIGHUP or not plan.cluster.replicas:
         return False
@@ -220,7 +220,7 @@ def _running(
         yield run, reporter, signals
 
 
-def _warn_if_loopback(plan: Plan, reporter: Reporter) -> None:
+def _warn_if_loopback(plan: JobConfig, reporter: Reporter) -> None:
     from trilith.base.rpc.addresses import is_loopback
 
     if plan.serve.replicas and is_loopback(plan.serve.host):

@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 
     from trilith.base.clock import Clock
     from trilith.job import LoadedJob
-    from trilith.job.plan import Plan
+    from trilith.job.plan import JobConfig
     from trilith.model.assembly.assemble import ExampleSpec
     from trilith.serving.prediction import Prediction
     from trilith.tools.scoring.score import ScoreCounts
@@ -161,13 +161,12 @@ def _score(
     from trilith.base.clock import SystemClock
     from trilith.cli.terminal.console import console
     from trilith.job.opening.file import FileOfJob
-    from trilith.job.opening.source import NoSource
-    from trilith.job.planner import resolve
+    from trilith.job.planner import configure
     from trilith.tools.scoring.prediction_file import prediction_file
     from trilith.tools.scoring.records import ExampleReader
     from trilith.tools.scoring.score import REJECTED, columns_of, score_records
 
-    plan = resolve(job, source=NoSource(), store=store)
+    plan = configure(job, store=store)
     records = FileOfJob(job, path, kind)
     clock = SystemClock()
     screen = console(stderr=True)
@@ -208,7 +207,7 @@ def _score(
 
 @contextmanager
 def _scorer(
-    plan: Plan, checkpoint: str | None, target: list[str] | None, clock: Clock, access: Access
+    plan: JobConfig, checkpoint: str | None, target: list[str] | None, clock: Clock, access: Access
 ) -> Iterator[tuple[Scorer, ExampleSpec]]:
     from trilith.tools.scoring.scorers import ServedScorer, StoredScorer
 
@@ -218,10 +217,12 @@ def _scorer(
         with PredictClient(target, timeout_s=60.0, token=access.token, tls=access.tls) as client:
             yield ServedScorer(client, plan), plan.examples
         return
-    from trilith.tools.stored_model import load_stored_model
+    from trilith.job.opening.checkpoint import open_checkpoint
 
-    model = load_stored_model(plan, checkpoint, clock, lambda line: typer.echo(line, err=True))
-    yield StoredScorer(model.predictor(clock)), model.plan.examples
+    model = open_checkpoint(
+        plan, plan.store_url, checkpoint, lambda line: typer.echo(line, err=True)
+    )
+    yield StoredScorer(model.predictor(clock)), model.spec.examples
 
 
 def _print_summary(

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-from trilith.api.model import load
+from trilith.api.loading import load
 from trilith.demo.audit import audit
 from trilith.demo.comparison import Comparison
 from trilith.demo.earnings import Earnings, Frozen, earnings

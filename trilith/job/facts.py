@@ -18,7 +18,8 @@ from trilith.ps.shard.inspection import describe_optimizer
 from trilith.ps.state.names import name_tables_in
 
 if TYPE_CHECKING:
-    from trilith.job.plan import Plan
+    from trilith.job.model_spec import ModelSpec
+    from trilith.job.plan import JobConfig
     from trilith.job.schema.operator_sections import AdminSection, StatusPageSection
     from trilith.model.features import Feature
     from trilith.model.models.options import ModelOptions
@@ -69,7 +70,7 @@ class DenseFacts:
     slices: int
 
 
-def feature_facts(plan: Plan) -> list[FeatureFacts]:
+def feature_facts(plan: ModelSpec) -> list[FeatureFacts]:
     policies = {
         (table.name, policy.slot): policy
         for table in plan.shards[0].tables
@@ -79,14 +80,14 @@ def feature_facts(plan: Plan) -> list[FeatureFacts]:
     return [_feature_facts(feature, policies) for feature in features]
 
 
-def table_facts(plan: Plan) -> list[TableFacts]:
+def table_facts(plan: ModelSpec) -> list[TableFacts]:
     """Summarize the embedding tables of one shard."""
     members = plan.examples.features.tables
     tables = [table for table in plan.shards[0].tables if not table.is_state]
     return [_table_facts(table, members[table.name]) for table in tables]
 
 
-def names_facts(plan: Plan) -> str:
+def names_facts(plan: ModelSpec) -> str:
     table = next((one for one in plan.shards[0].tables if name_tables_in([one.name])), None)
     if table is None:
         return "none are kept (keep_names)"
@@ -95,7 +96,7 @@ def names_facts(plan: Plan) -> str:
     return f"kept for {named}: {size:.0f} bytes per ID with the index, in each replica as well"
 
 
-def recommender_facts(plan: Plan) -> str:
+def recommender_facts(plan: ModelSpec) -> str:
     """Describe the memory of a recommender's state tables, or return "" for another model."""
     sizes = {
         one.name: _table_facts(one, ()).bytes_per_million / 1e6 for one in plan.shards[0].tables
@@ -113,7 +114,7 @@ def recommender_facts(plan: Plan) -> str:
     return f"up to {item:,.0f} bytes per item, {user:,.0f} per user{seen}, in each replica as well"
 
 
-def unique_facts(plan: Plan) -> str:
+def unique_facts(plan: ModelSpec) -> str:
     unique = plan.train.unique
     if unique is None:
         return "records are not deduplicated (source.unique)"
@@ -122,7 +123,7 @@ def unique_facts(plan: Plan) -> str:
     return f"{unique.column}, remembered {within}: {size:.0f} bytes per event with the index"
 
 
-def model_facts(plan: Plan, model: ModelOptions) -> str:
+def model_facts(plan: ModelSpec, model: ModelOptions) -> str:
     """Return the model type for `trilith job validate`, with a hint if another suits the features better."""
     features = plan.examples.features
     if not model.predicts or model.has_layers or model.adds_evidence or features.pairs:
@@ -134,7 +135,7 @@ def model_facts(plan: Plan, model: ModelOptions) -> str:
     return f"{model.kind}; deepfm suits {what} better, because its layers learn their interactions"
 
 
-def statistics_facts(plan: Plan) -> str:
+def statistics_facts(plan: ModelSpec) -> str:
     """Describe the windows of the statistics, or suggest them to a ranking job with none."""
     statistics = plan.examples.features.statistics
     if statistics is not None:
@@ -148,7 +149,7 @@ def statistics_facts(plan: Plan) -> str:
     return ""
 
 
-def dense_facts(plan: Plan) -> list[DenseFacts]:
+def dense_facts(plan: ModelSpec) -> list[DenseFacts]:
     return [
         DenseFacts(
             variable.name,
@@ -164,7 +165,7 @@ def dense_facts(plan: Plan) -> list[DenseFacts]:
     ]
 
 
-def store_facts(plan: Plan) -> str:
+def store_facts(plan: JobConfig) -> str:
     store = plan.store
     if store is None:
         return "none: the model is lost when the run ends; add store: {url: ...} to keep it"
@@ -194,7 +195,7 @@ def service_facts(service: AdminSection | StatusPageSection | None) -> str:
     return f"{service.host}, {port}, {tokens}, {tls}"
 
 
-def cluster_facts(plan: Plan) -> str:
+def cluster_facts(plan: JobConfig) -> str:
     if plan.needs_local_shard:
         return (
             "not possible: per-example updates without kalman need one local shard; set "

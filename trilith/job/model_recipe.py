@@ -8,19 +8,14 @@ from typing import TYPE_CHECKING, Any, Generic, TypeVar
 from msgspec import Struct, structs, to_builtins
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping, Sequence
+    from collections.abc import Mapping
 
-    import pyarrow as pa
-
-    from trilith.ingest.stream.events import Source
+    from trilith.job.data_sample import DataSample
     from trilith.job.schema.document import ErrorLocations
     from trilith.job.schema.job_file import LoadedJob
     from trilith.job.schema.train_section import TrainSection
     from trilith.worker.grain import Grain
     from trilith.worker.stream.batching import Growth
-
-    # Returns the given columns of the stream's first records, or None if there are none yet.
-    FirstRecords = Callable[[Sequence[str]], pa.RecordBatch | None]
 
 T = TypeVar("T")
 
@@ -109,23 +104,22 @@ class RecipeInputs:
 
     job: LoadedJob
     errors: ErrorLocations
-    first_records: FirstRecords
+    data: DataSample | None
     stored: ModelRecipe | None
     base: ModelRecipe | None
     is_loaded: bool  # see TrainedModel
-    # Opens the given columns of the job's files, unsorted. None if the job resumes or loads its own model.
-    open_new: Callable[[Sequence[str]], Source] | None
+    is_new: bool  # False if the job resumes or loads its own model
 
     @property
     def version(self) -> int:
         """The version of the rules that apply. A new model shares its base model's statistics, and so its rules."""
         return (self.stored or self.base or ModelRecipe()).version
 
-    def sample(self, columns: Sequence[str]) -> pa.RecordBatch | None:
-        """Return the first records, unless the job is a closed loop that must also start without any."""
+    @property
+    def sample(self) -> DataSample | None:
+        """The job's data, unless the job is a closed loop that must also start without any."""
         starts_empty = self.job.settings.join and not self.job.settings.stages
-        is_new = self.version > LEGACY_VERSION
-        return None if starts_empty and is_new else self.first_records(columns)
+        return None if starts_empty and self.version > LEGACY_VERSION else self.data
 
 
 def recipe_facts(recipe: ModelRecipe, mode: TrainingMode | None) -> dict[str, Any]:

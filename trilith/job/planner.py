@@ -1,285 +1,201 @@
-"""Turn a job file into a full configuration (Plan), with defaults filled in and combinations checked."""
+"""Turn a job file into a JobConfig or a Plan, with defaults filled in and combinations checked."""
 
 from __future__ import annotations
 
-import json
 from dataclasses import replace
 from functools import partial
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, TypedDict, Unpack
 
-from trilith.ingest.sources.id_fields import IdColumns
-from trilith.ingest.stream.events import live
+from trilith.ingest.stream.events import Source, live
 from trilith.job.data_notes.notes import data_notes
-from trilith.job.model_recipe import RecipeInputs
+from trilith.job.data_sample import DataSample
+from trilith.job.model_spec import source_columns
 from trilith.job.opening.access import admin_section, status_page_section
-from trilith.job.opening.base import bases_of
 from trilith.job.opening.events import events_section
 from trilith.job.opening.feedback import check_feedback_path
-from trilith.job.opening.guard import column_checks, guard_of
-from trilith.job.opening.join import join_spec, open_join, streams_folder
+from trilith.job.opening.guard import guard_of
+from trilith.job.opening.join import open_join, streams_folder
 from trilith.job.opening.runtime import (
+    ProcessCounts,
     check_cluster,
+    check_warm_start,
     cluster_section,
     impressions_topic,
     init_section,
     serve_section,
     store_section,
-    train_section,
 )
 from trilith.job.opening.served import loop_of, served_scores
-from trilith.job.opening.source import open_source
-from trilith.job.opening.stages import check_stages, open_staged
-from trilith.job.plan import ModelPlan, Plan, source_columns
-from trilith.job.recipe.calibration import calibration_of
-from trilith.job.recipe.defaults import Defaults
-from trilith.job.recipe.definition import definition_of
-from trilith.job.recipe.delay import delay_of, with_delay_checked
-from trilith.job.recipe.examples import (
-    event_time_of,
-    explode_of,
-    feature_spec,
-    label_of,
-    named_features,
-    unique_events,
-)
-from trilith.job.recipe.feature_slots import feature_slots
-from trilith.job.recipe.negatives import sampling_of
-from trilith.job.recipe.recommender import (
-    check_recommender,
-    impression_reader,
-    with_item_attributes,
-    with_recommender_tables,
-)
-from trilith.job.recipe.resolve import resolve_recipe, stored_recipe
-from trilith.job.recipe.shards import shard_specs
-from trilith.job.recipe.slate_roles import first_records, shown_feature
-from trilith.job.recipe.state import with_enrichers, with_state_tables
-from trilith.job.recipe.training_mode import training_mode
-from trilith.job.schema.compatibility import require, setting_warnings
+from trilith.job.plan import AnyConfig, JobConfig, Plan
+from trilith.job.recipe.delay import check_waiting_folder
+from trilith.job.schema.compatibility import require
 from trilith.job.schema.document import ErrorLocations
-from trilith.job.schema.event_source import FilesSource
 from trilith.job.schema.sources import CsvSource, TsvSource
-from trilith.model.assembly.assemble import ExampleSpec
-from trilith.model.assembly.event_time import OffsetClock
-from trilith.model.features import describe_features
-from trilith.model.stages.platt import SCALING
-from trilith.model.stages.tiers import BASE
-from trilith.ps.store.definition import Definition
+from trilith.job.spec_builder import JobSpecBuilder, build_spec, for_stream
 from trilith.worker.metrics.earnings import columns_of
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
+    from collections.abc import Sequence
 
-    from trilith.ingest.stream.events import Source
-    from trilith.job.model_recipe import FirstRecords
-    from trilith.job.opening.base_models import StoredBases
-    from trilith.job.opening.runtime import ProcessCounts
-    from trilith.job.plan import TrainedModel
     from trilith.job.schema.job_file import LoadedJob
-    from trilith.model.assembly.served_scores import ServedScores
-    from trilith.ps.shard.shard import ShardSpec
+    from trilith.job.schema.train_section import TrainSection
+    from trilith.model.assembly.assemble import ExampleSpec
     from trilith.ps.store.serving_record import ModelSource
     from trilith.serving.server.served_models import FollowedModel
-    from trilith.worker.metrics.spec import MetricsSpec
+
+
+class RunOptions(TypedDict, total=False):
+    """The options of a run. Paths are relative to the working directory.
+
+    shards, store, init_from, base: These override the job file.
+    spread: The process counts of a cluster run, which override the cluster section.
+    follow: Wait for new records unless the job file says otherwise, and check that feedback reaches training.
+    """
+
+    shards: int | None
+    store: str | None
+    init_from: str | None
+    base: ModelSource | None
+    spread: ProcessCounts | None
+    follow: bool
+
+
+def configure(job: LoadedJob, **options: Unpack[RunOptions]) -> JobConfig:
+    """Resolve a job's model and deployment without opening its source. Raises JobFileError."""
+    config = _assembled(job, options, sample=None, reads_own_source=False)
+    return _checked(config, job, options, is_live=False)
 
 
 def resolve(
     job: LoadedJob,
     *,
     source: Source | None = None,
-    shards: int | None = None,
-    store: str | None = None,
-    init_from: str | None = None,
-    spread: ProcessCounts | None = None,
-    follow: bool = False,
     events_at: str | None = None,
-    base: ModelSource | None = None,
     only_trains: bool = False,
+    **options: Unpack[RunOptions],
 ) -> Plan:
-    """Build a job's full configuration. Raises JobFileError, or SourceError if its source is missing.
+    """Resolve a job and open its source. Raises JobFileError, or SourceError if the source is missing.
 
-    `source`, `shards`, `store`, `init_from` and `base` override the job file, with paths relative to the
-    working directory. `spread` gives the process counts of a cluster run, overriding the cluster section.
-    `follow` waits for new records unless the job file says otherwise, and checks that feedback reaches
-    training. `events_at` is the host:port of an events service to read the streams from, instead of the disk.
-    `only_trains` promises that only workers read the source, which may then leave out the strings of IDs.
+    source: Replaces the job's source.
+    events_at: The host:port of an events service to read the streams from, instead of the disk.
+    only_trains: Whether only workers read the source, which may then leave out the strings of IDs.
     """
-    settings, errors = job.settings, ErrorLocations(job.document)
-    require(job.document)
-    cluster = cluster_section(job, errors, spread)
-    n_shards = settings.train.shards if shards is None else shards
-    if spread is not None:
-        n_shards = cluster.shards
-    check_recommender(job, errors)
-    join_spec(job, errors)
-    if settings.stages is not None:
-        check_stages(job, errors)
-    timed = not isinstance(event_time_of(job, errors), OffsetClock)
-    train = replace(train_section(job, errors, timed=timed), delay=delay_of(job, errors))
-    bases = bases_of(job, errors, resolve, base)
+    settings, follow = job.settings, options.get("follow", False)
 
-    def open_first(columns: Sequence[str]) -> Source:
-        return source or open_staged(job, columns, errors, follow=follow, events_at=events_at)
+    def open_sample(columns: Sequence[str], is_unsorted: bool) -> Source:
+        if source is not None:
+            return source
+        from trilith.job.opening.stages import open_staged
 
-    def open_unsorted(columns: Sequence[str]) -> Source:
-        assert isinstance(settings.source, FilesSource)  # noqa: S101  # only files are read for encodings
-        section = settings.source.model_copy(update={"order_by": None, "follow": False})
-        plain = replace(job, settings=settings.model_copy(update={"source": section}))
-        return source or open_staged(plain, columns, errors, follow=False)
+        errors = ErrorLocations(job.document)
+        if not is_unsorted:
+            return open_staged(job, columns, errors, follow=follow, events_at=events_at)
+        files = settings.source.model_copy(update={"order_by": None, "follow": False})  # type: ignore[union-attr]
+        unsorted = replace(job, settings=settings.model_copy(update={"source": files}))
+        return open_staged(unsorted, columns, errors, follow=False)
 
-    look = partial(first_records, open_first)
-    served = served_scores(job, train.metrics, follow=follow) if source is None else None
-    fit_model = partial(
-        _model_plan,
-        job,
-        n_shards,
-        train.metrics,
-        errors,
-        bases,
-        look,
-        open_unsorted,
-        served,
-        is_local=spread is None,
-    )
-    model = fit_model(None)
-    assert model.mode is not None  # noqa: S101  # only a plan without a job file has none
-    examples = model.examples
-    slate = None if settings.explode else train.metrics.impression_column
-    shown = shown_feature(job, examples.features, slate, look)
-    loop = None if source else loop_of(job, examples.features.recommended)
-    metrics = replace(train.metrics, shown=shown, loop=loop)
-    train = replace(model.mode.applied_to(train), metrics=metrics)
-    kept = store_section(job, errors, store)
-    serve = serve_section(job, errors, None if spread is None else cluster.replicas)
-
-    if follow:
-        check_feedback_path(job, errors)
-
-    workers = train.workers if spread is None else cluster.workers
+    sample = DataSample(open_sample)
+    config = _assembled(job, options, sample=sample, reads_own_source=source is None)
+    train = config.train
     # Drawn negatives replace some IDs of a record's line. A later job may read the strings of waiting records.
     parses_ids = only_trains and isinstance(settings.source, CsvSource | TsvSource)
     parses_ids &= not (settings.stages or train.delay or getattr(settings.negatives, "draw", None))
-
-    def open_all(examples: ExampleSpec) -> Source:
-        needed = source_columns(examples, train)
-        optional = dict.fromkeys([*examples.optional_columns, *columns_of(train.metrics.loop)])
-        also = [name for name in optional if name not in needed]
-        opened = open_staged
-        if parses_ids:
-            of_events = () if train.unique is None else (train.unique.column,)
-            names = examples.id_columns.difference(optional, train.metrics.columns, of_events)
-            opened = partial(open_source, ids=IdColumns(names, examples.features.missing))
-        return opened(job, needed, errors, also=also, follow=follow, events_at=events_at)
-
+    reopen = partial(
+        open_for_training, job, train, parses_ids=parses_ids, follow=follow, events_at=events_at
+    )
+    workers = train.workers if options.get("spread") is None else config.cluster.workers
     plan = Plan(
-        **vars(model),
-        name=job.name,
-        source=source or open_all(examples),
-        open_source=None if source else open_all,
-        train=train,
+        **vars(config),
+        source=source or reopen(config.examples),
+        sample=sample,
+        open_source=None if source else reopen,
+        data_notes=partial(data_notes, job, config.examples, workers=workers),
+        parses_ids=parses_ids,
+    )
+    return _checked(plan, job, options, is_live=live(plan.source) is not None)
+
+
+def open_for_training(
+    job: LoadedJob,
+    train: TrainSection,
+    examples: ExampleSpec,
+    *,
+    parses_ids: bool = False,
+    follow: bool = False,
+    events_at: str | None = None,
+) -> Source:
+    """Open a job's source with the columns that its examples and metrics need. See resolve()."""
+    from trilith.ingest.sources.id_fields import IdColumns
+    from trilith.job.opening.source import open_source
+    from trilith.job.opening.stages import open_staged
+
+    needed, errors = source_columns(examples, train), ErrorLocations(job.document)
+    optional = dict.fromkeys([*examples.optional_columns, *columns_of(train.metrics.loop)])
+    also = [name for name in optional if name not in needed]
+    opened = open_staged
+    if parses_ids:
+        of_events = () if train.unique is None else (train.unique.column,)
+        names = examples.id_columns.difference(optional, train.metrics.columns, of_events)
+        opened = partial(open_source, ids=IdColumns(names, examples.features.missing))
+    return opened(job, needed, errors, also=also, follow=follow, events_at=events_at)
+
+
+def _assembled(
+    job: LoadedJob, options: RunOptions, *, sample: DataSample | None, reads_own_source: bool
+) -> JobConfig:
+    settings, errors = job.settings, ErrorLocations(job.document)
+    spread, follow = options.get("spread"), options.get("follow", False)
+    require(job.document)
+    cluster = cluster_section(job, errors, spread)
+    shards = options.get("shards") if spread is None else cluster.shards
+    builder = JobSpecBuilder.of(
+        job, shards=shards, base=options.get("base"), is_local=spread is None
+    )
+    if reads_own_source:
+        builder = replace(builder, served=served_scores(job, builder.train.metrics, follow=follow))
+    spec = builder.new_spec(sample)
+    if reads_own_source:
+        metrics = replace(spec.train.metrics, loop=loop_of(job, spec.examples.features.recommended))
+        spec = replace(spec, train=replace(spec.train, metrics=metrics))
+    store = store_section(job, errors, options.get("store"))
+    serve = serve_section(job, errors, None if spread is None else cluster.replicas)
+    if follow:
+        check_feedback_path(job, errors)
+    init_from = init_section(job, options.get("init_from"))
+    check_warm_start(init_from, store, errors)
+    workers = spec.train.workers if spread is None else cluster.workers
+    return JobConfig(
+        **vars(spec),
         serve=serve,
-        store=kept,
-        init_from=init_section(job, errors, kept, init_from),
+        store=store,
+        init_from=init_from,
         admin=admin_section(job, errors),
         status_page=status_page_section(job, errors),
         tracing=settings.tracing,
-        guard=guard_of(job, errors, timed=timed),
+        guard=guard_of(job, errors),
         events=events_section(job, errors),
         streams=streams_folder(job) if settings.events or settings.join else None,
         actions="actions" if settings.join is None else settings.join.actions,
+        cluster=cluster,
         open_join=None if settings.join is None else partial(open_join, job, workers=workers),
         open_topic=impressions_topic(job, errors),
-        cluster=cluster,
-        fit_model=fit_model,
-        parses_ids=parses_ids,
         follow_model=partial(_followed_model, host=job),
-        data_notes=partial(data_notes, job, examples, workers=workers),
     )
-    if spread is not None:
-        if plan.needs_local_shard:
+
+
+def _checked(config: AnyConfig, job: LoadedJob, options: RunOptions, *, is_live: bool) -> AnyConfig:
+    """Check that the model suits its deployment and its stream."""
+    on_cluster = options.get("spread") is not None
+    if on_cluster:
+        if config.needs_local_shard:
             require(job.document, "cluster without Kalman")
-        check_cluster(plan, errors)
-    uses = {
-        "--cluster": spread,
-        "followed source": live(plan.source),
-        "batch updates": model.mode.updates.value == "per batch",
-    }
-    warnings = setting_warnings(job.document, *filter(uses.get, uses))
-    return with_delay_checked(replace(plan, warnings=tuple(warnings)), job)
+        check_cluster(config, ErrorLocations(job.document))
+    config = for_stream(config, job, is_live=is_live, on_cluster=on_cluster)
+    check_waiting_folder(config, job)
+    return config
 
 
 def _followed_model(source: ModelSource, host: LoadedJob) -> FollowedModel:
     from trilith.job.opening.followed_model import followed_model
 
-    return followed_model(source, resolve, host)
-
-
-def _model_plan(
-    job: LoadedJob,
-    shards: int,
-    metrics: MetricsSpec,
-    errors: ErrorLocations,
-    bases: StoredBases | None,
-    look: FirstRecords,
-    open_unsorted: Callable[[Sequence[str]], Source],
-    served: ServedScores | None,
-    learned: TrainedModel | None,
-    *,
-    is_local: bool,
-) -> ModelPlan:
-    own = None if learned is None else learned.description
-    base = None if bases is None else bases.snapshots()[0].manifest.description
-    of_store, of_base = (None if one is None else stored_recipe(one, job) for one in (own, base))
-    is_loaded = learned is not None and learned.is_loaded
-    open_new = open_unsorted if learned is None or learned.is_other else None
-    given = RecipeInputs(job, errors, look, of_store, of_base, is_loaded, open_new)
-    stored = described.features if (described := own or base) else None
-    slots = feature_slots(job.settings.features, stored)
-    features = feature_spec(job, slots, errors, learned, stored)
-    with errors.located_at("label"):
-        label = label_of(job, errors)
-    recipe, features = resolve_recipe(given, features, label)
-    features = with_enrichers(job, features)
-    defaults = Defaults(job, learned, recipe)
-    if bases is not None:
-        with errors.located_at("base"):
-            bases = bases.beneath(describe_features(features))
-            bases.check()
-    stages: dict[str, object] = {BASE: bases, SCALING: calibration_of(job, features, errors)}
-    with errors.located_at("model"):
-        layout = with_item_attributes(features)
-        make_model = defaults.model_maker(layout, features.statistics, stages)
-        model = make_model()
-    weight = job.settings.weight
-    wanted = [*features.columns, *label.columns, *metrics.columns]
-    wanted += [] if weight is None else [weight.column]
-    checks = column_checks(job, errors)
-    wanted += [*checks, *features.counted_numbers]
-    explode = explode_of(job, wanted, features, errors)
-    examples = ExampleSpec(
-        features,
-        label,
-        event_time_of(job, errors),
-        explode,
-        named_features(job, features),
-        weight,
-        sampling_of(job),
-        checks,
-        served=served,
-        impressions=impression_reader(features, model),
-        encodings={} if job.settings.join else recipe.labels.value or {},  # a joiner writes 0/1
-    )
-
-    unique = unique_events(job, errors)
-
-    def make_shards(number: int) -> tuple[ShardSpec, ...]:
-        if len(features.tables) > 1:
-            require(job.document, "several tables")
-        specs = shard_specs(given, defaults, features, model, number)
-        specs = with_recommender_tables(specs, features, model)
-        return with_state_tables(specs, features, unique, learned)
-
-    made = make_shards(shards)
-    mode = training_mode(given, recipe, features, made, is_local=is_local)
-    definition = Definition(json.dumps(definition_of(job, recipe)), str(job.code_folder))
-    return ModelPlan(examples, make_model, made, make_shards, recipe, mode, definition)
+    return followed_model(source, build_spec, host)

@@ -12,7 +12,7 @@ from trilith.serving.replica.row_store import ServingTable
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping, Sequence
 
-    from trilith.job.plan import Plan
+    from trilith.job.plan import JobConfig
     from trilith.job.schema.document import ErrorLocations
 
 # A process without rows (docs/guides/sizing.md).
@@ -20,7 +20,7 @@ _EMPTY_PROCESS_BYTES = 300_000_000
 
 
 def shared_rows_budget(
-    plan: Plan, shards: int, machines: Iterable[tuple[int, Sequence[str]]]
+    plan: JobConfig, shards: int, machines: Iterable[tuple[int, Sequence[str]]]
 ) -> int | None:
     """Return the bytes of rows per shard that all machines can hold, or None if the shards decide alone.
 
@@ -42,7 +42,9 @@ def shared_rows_budget(
     return min(budgets, default=None)
 
 
-def check_replica_memory(plan: Plan, stored: Mapping[str, int], errors: ErrorLocations) -> None:
+def check_replica_memory(
+    plan: JobConfig, stored: Mapping[str, int], errors: ErrorLocations
+) -> None:
     """Raise JobFileError unless replicas hold the `stored` rows by table, and the model at its limits."""
     cluster, needs = plan.cluster, plan.cluster.resources
     if not needs.replica.memory_bytes or cluster.replicas == 0:

@@ -17,6 +17,7 @@ from trilith.ingest.errors import SourceError
 from trilith.ingest.sources.id_fields import warm_up_id_fields
 from trilith.ingest.sources.ordered import OrderedReader
 from trilith.ingest.stream.events import DEFAULT_CHUNK_ROWS, live
+from trilith.job.plan import Plan
 from trilith.model.assembly.assemble import select
 from trilith.model.batch import Batch, FidColumn
 from trilith.model.errors import FeatureError
@@ -48,7 +49,8 @@ from trilith.worker.stream.preparation import CountedExamples, Prepared
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
-    from trilith.job.plan import Plan
+    from trilith.job.model_spec import AnySpec, ModelSpec
+    from trilith.job.plan import JobConfig
     from trilith.model.features import FeatureLayout
     from trilith.model.recommender.impressions import ImpressionReader
     from trilith.ps.shard.spec import ShardSpec
@@ -63,7 +65,7 @@ _ROWS = 8
 _MEMORY_BYTES = 1 << 20
 
 
-def warm_up(plan: Plan, duty: ProcessRole = "everything") -> None:
+def warm_up(plan: JobConfig, duty: ProcessRole = "everything") -> None:
     """Compile the numba kernels that a process in the role `duty` needs, or load them from the cache.
 
     This takes up to half a minute on a machine's first run. A job that runs in one process compiles on all
@@ -72,7 +74,7 @@ def warm_up(plan: Plan, duty: ProcessRole = "everything") -> None:
     run_compiling(warm_up_tasks(plan, duty), processes=None if duty in _ALONE else 1)
 
 
-def warm_up_tasks(plan: Plan, duty: ProcessRole) -> list[Callable[[], object]]:
+def warm_up_tasks(plan: JobConfig, duty: ProcessRole) -> list[Callable[[], object]]:
     """Return independent tasks that call the kernels which a role needs, the slowest to compile first.
 
     A task imports the modules that only it needs, so that a job does not load the parts that it leaves out.
@@ -99,7 +101,7 @@ def warm_up_tasks(plan: Plan, duty: ProcessRole) -> list[Callable[[], object]]:
     return [task for is_needed, task in tasks if is_needed]
 
 
-def _warm_up_training(plan: Plan, specs: Sequence[ShardSpec], duty: ProcessRole) -> None:
+def _warm_up_training(plan: ModelSpec, specs: Sequence[ShardSpec], duty: ProcessRole) -> None:
     """Train temporary shards on a few synthetic examples, and publish their rows."""
     is_alone = duty in _ALONE
     if not is_alone and len(specs) == 1 and not plan.needs_local_shard:
@@ -146,7 +148,7 @@ def _warm_up_training(plan: Plan, specs: Sequence[ShardSpec], duty: ProcessRole)
         shard.seal(sealed_us=0)
 
 
-def _without_encoders(plan: Plan) -> Plan:
+def _without_encoders(plan: AnySpec) -> AnySpec:
     """Replace text-encoder features with plain vector features, so that warm-up loads no encoder."""
     spec = plan.examples.features
     features = tuple(
@@ -188,9 +190,8 @@ def _warm_up_replica_tables(shard: ShardSpec) -> None:
         replica.remove(fids)
 
 
-def _warm_up_predictions(plan: Plan, specs: Sequence[ShardSpec]) -> None:
+def _warm_up_predictions(plan: JobConfig, specs: Sequence[ShardSpec]) -> None:
     """Compile the prediction kernels by predicting from an empty, temporary replica."""
-    from trilith.serving.predict.predictor import Predictor
     from trilith.serving.replica.served_blocks import replica_of
     from trilith.serving.server.handlers import ModelHandlers
     from trilith.serving.server.metrics import ServingMetrics
@@ -199,7 +200,7 @@ def _warm_up_predictions(plan: Plan, specs: Sequence[ShardSpec]) -> None:
     replica = replica_of(specs, clock, make_model=plan.make_model)
     for spec in specs:
         replica.apply(Shard(spec).seal(sealed_us=0))
-    predictor = Predictor(plan.examples.features, plan.make_model, replica, clock)
+    predictor = plan.predictor(replica, clock)
     metrics = ServingMetrics(replica)
     ModelHandlers(predictor, metrics, clock, config.max_candidates, config.max_ids).warm_up_model()
 
@@ -217,8 +218,10 @@ def _warm_up_joiner() -> None:
     joiner.step(None, None, AFTER_ALL)
 
 
-def _extract_first_rows(plan: Plan) -> None:
+def _extract_first_rows(plan: JobConfig) -> None:
     """Extract features from the source's first rows, if reading them is cheap."""
+    if not isinstance(plan, Plan):
+        return
     if isinstance(getattr(plan.source, "reader", None), OrderedReader):
         return  # this reader would first read and sort everything
     has_more = True

@@ -67,6 +67,12 @@ class Loss:
     link: Link = "logit"
     largest_label = 1.0
 
+    def __eq__(self, other: object) -> bool:
+        return type(other) is type(self) and vars(other) == vars(self)
+
+    def __hash__(self) -> int:
+        return hash((self.name, self.heads))
+
     @property
     def logistic_labels(self) -> list[str]:
         """The labels that have the plain logistic loss. The name of a model's only label is empty."""

@@ -1,4 +1,4 @@
 """Offline and diagnostic tools that the trilith command and the Python API run.
 
-Interface: `compare`, `evaluation`, `init`, `load`, `report`, `scoring` and `stored_model`.
+Interface: `compare`, `evaluation`, `init`, `load`, `report` and `scoring`.
 """

@@ -17,9 +17,8 @@ from trilith.base.errors import SpecError
 from trilith.cluster.admin.offline.parquet_export import file_names
 from trilith.job import load_job
 from trilith.job.errors import JobFileError
-from trilith.job.opening.checkpoint_model import read_model
-from trilith.job.opening.source import NoSource
-from trilith.job.planner import resolve
+from trilith.job.opening.checkpoint import Checkpoint
+from trilith.job.planner import configure
 from trilith.job.schema.compatibility import require
 from trilith.model.columns.canonical import canonical_text
 from trilith.model.errors import ModelError
@@ -29,7 +28,7 @@ from trilith.ps.admission import AdmitAll
 from trilith.serving.sharded.part import NO_BUCKETS
 
 if TYPE_CHECKING:
-    from trilith.job.plan import Plan
+    from trilith.job.model_spec import ModelSpec
     from trilith.model.features.pair_counts import PairCounts
     from trilith.ps.store.location import Location
     from trilith.ps.store.manifest import Manifest
@@ -42,15 +41,11 @@ def onnx_files(job: Path, location: Location, manifest: Manifest) -> dict[str, b
     try:
         loaded = load_job(job)
         require(loaded.document, "ONNX export")
-        plan = resolve(loaded, source=NoSource())
         # Damaged files are reported later, when the rows are read.
-        stored = read_model(
-            plan, location, manifest, SystemClock(), lambda _: None, buckets=NO_BUCKETS
-        )
-        plan, model = stored.plan, Pipeline.of(stored.plan.make_model())
-        given = GraphInputs.of(
-            plan.examples.features.layout, model.row_width, stored.replica.read({}).dense
-        )
+        checkpoint = Checkpoint.of(configure(loaded), location, manifest, lambda _: None)
+        dense = checkpoint.read_replica(SystemClock(), buckets=NO_BUCKETS).read({}).dense
+        plan, model = checkpoint.spec, Pipeline.of(checkpoint.spec.make_model())
+        given = GraphInputs.of(plan.examples.features.layout, model.row_width, dense)
         found = model.loss.graph(model.graph(given))
         graph = found.graph.serialized("predictions", found, len(plan.examples.answers))
     except (JobFileError, ModelError) as error:
@@ -79,7 +74,7 @@ def _pair_keys(pairs: PairCounts, file: str) -> dict[str, Any]:
     }
 
 
-def _inputs(plan: Plan, width: int, files: dict[str, str]) -> dict[str, Any]:
+def _inputs(plan: ModelSpec, width: int, files: dict[str, str]) -> dict[str, Any]:
     spec, shard = plan.examples.features, plan.shards[0]
     for table in spec.tables.keys() - files.keys():
         raise SpecError(

@@ -12,13 +12,11 @@ from trilith.base.rpc.addresses import host_of, is_loopback
 from trilith.cluster.admin.offline.reports import ExportReport, SnapshotDeletion
 from trilith.cluster.coordinator.reports import checkpoint_of
 from trilith.ps.features import fid_of, slot_of
-from trilith.ps.store.catalog import CheckpointCatalog
-from trilith.ps.store.identity import read_identity
+from trilith.ps.store.catalog import CheckpointCatalog, check_is_store, find_manifest
 from trilith.ps.store.lease_record import lease_in_force, newest_lease, read_leases
 from trilith.ps.store.location import DEADLINE_S, Location
-from trilith.ps.store.names import LAST_GOOD, MANIFESTS, is_snapshot_name
+from trilith.ps.store.names import LAST_GOOD, is_snapshot_name
 from trilith.ps.store.opening import open_location
-from trilith.ps.store.snapshots import is_held
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -103,31 +101,11 @@ class OfflineStore:
         )
 
     def checkpoints(self) -> list[Checkpoint]:
-        self._check()
+        check_is_store(self.location)
         return [checkpoint_of(info) for info in CheckpointCatalog(self.location).checkpoints()]
 
     def manifest(self, which: str | None) -> Manifest:
-        """Return the manifest for an epoch or snapshot name, or of the newest complete checkpoint if None.
-
-        Damaged files are replaced with equivalent ones if possible. Raises NoCheckpointError or
-        CorruptFileError.
-        """
-        self._check()
-        catalog = CheckpointCatalog(self.location)
-        if which is not None:
-            return catalog.named(which)
-        newest = catalog.newest_intact()
-        if newest is None:
-            raise NoCheckpointError(
-                f"store {self.location.url} has no complete checkpoint; run ps-admin verify to list the "
-                "missing files"
-            )
-        return newest
-
-    @property
-    def is_held(self) -> bool:
-        """Whether the anomaly guard has blocked the newest updates from being served."""
-        return is_held(self.location)
+        return find_manifest(self.location, which)
 
     def verify(self, which: str | None, *, on_progress: OnProgress) -> VerifyReport:
         """Check the integrity of all files, or of one checkpoint's files.
@@ -138,7 +116,7 @@ class OfflineStore:
         from trilith.cluster.admin.offline.reports import verify_report
         from trilith.ps.store.verify import verify
 
-        self._check()
+        check_is_store(self.location)
         only = None if which is None else CheckpointCatalog(self.location).find(which)
         on_bytes = _in_percent("verifying", on_progress)
         return verify_report(verify(self.location, only=only, on_progress=on_bytes))
@@ -199,7 +177,7 @@ class OfflineStore:
         from trilith.cluster.admin.offline.changes import prune
         from trilith.ps.store.settings import KeepSection
 
-        self._check()
+        check_is_store(self.location)
         keep = KeepSection(keep_checkpoints, keep_age_s, keep_bytes)
         keep.check()
         return prune(self.location, keep, dry_run=dry_run, clock=self.clock)
@@ -211,7 +189,7 @@ class OfflineStore:
         """
         from trilith.ps.store.snapshots import create_snapshot
 
-        self._check()
+        check_is_store(self.location)
         if not is_snapshot_name(name) or name == LAST_GOOD:
             raise SpecError(
                 f"a snapshot cannot be called {name!r}; use up to 100 letters, digits, dots and dashes, "
@@ -233,7 +211,7 @@ class OfflineStore:
         """
         from trilith.ps.store.snapshots import delete_snapshot
 
-        self._check()
+        check_is_store(self.location)
         pinned = CheckpointCatalog(self.location).survey().pins.get(name)
         delete_snapshot(self.location, name, dry_run=dry_run)
         return SnapshotDeletion(dry_run, name, None if pinned is None else pinned.epoch)
@@ -242,7 +220,7 @@ class OfflineStore:
         """Write a copy of the newest checkpoint with a different number of shards."""
         from trilith.cluster.admin.offline.changes import reshard
 
-        self._check()
+        check_is_store(self.location)
         return reshard(
             self.location,
             lambda: self.manifest(None),
@@ -301,17 +279,6 @@ class OfflineStore:
             files=files,
             bytes=n_bytes,
         )
-
-    def _check(self) -> None:
-        try:
-            identity = read_identity(self.location)
-        except CorruptFileError:
-            return  # a damaged store
-        if identity is None and not self.location.list(MANIFESTS):
-            raise SpecError(
-                f"{self.location.url} is not a store: {self.location.why_empty()}. Give --target the "
-                "store of a job, or HOST:PORT of a running job"
-            )
 
 
 def _in_percent(what: str, on_progress: OnProgress) -> Callable[[int, int], None]:

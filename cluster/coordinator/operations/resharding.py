@@ -26,11 +26,11 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
     from contextlib import AbstractContextManager
 
-    from trilith.cluster.coordinator.checkpoint_store import CheckpointStore
     from trilith.cluster.coordinator.context import CoordinatorContext
     from trilith.cluster.coordinator.coordinator import Coordinator
     from trilith.cluster.coordinator.fleet import ShardInstance
     from trilith.cluster.coordinator.operation_tracker import WaitReporter
+    from trilith.engine.checkpoint_store import CheckpointStore
     from trilith.ps.shard.spec import ShardSpec
     from trilith.ps.store.manifest import Manifest, ShardChain
 

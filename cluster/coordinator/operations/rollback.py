@@ -29,7 +29,7 @@ from trilith.cluster.coordinator.operations.snapshot import (
 )
 from trilith.cluster.coordinator.reports import RollbackReport
 from trilith.cluster.coordinator.skip_ranges import skips_from
-from trilith.cluster.coordinator.stream_state import state_in, uneven_partitions
+from trilith.cluster.coordinator.stream_state import uneven_partitions
 from trilith.ingest.stream.offset_ranges import difference
 from trilith.ps.block.block import Cursor
 from trilith.ps.server.port import LOAD_S
@@ -38,6 +38,7 @@ from trilith.ps.store.description import describe
 from trilith.ps.store.reset_filter import filter_for
 from trilith.ps.store.writer import WrittenEpoch
 from trilith.ps.stream import Stage, stage_at
+from trilith.worker.state import state_in
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator

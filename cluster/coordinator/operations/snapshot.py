@@ -15,10 +15,10 @@ from trilith.ps.store.snapshots import create_snapshot as pin_snapshot
 
 if TYPE_CHECKING:
     from trilith.base.clock import Clock
-    from trilith.cluster.coordinator.checkpoint_store import CheckpointStore
     from trilith.cluster.coordinator.context import CoordinatorContext
     from trilith.cluster.coordinator.coordinator import Coordinator
     from trilith.cluster.coordinator.operation_tracker import WaitReporter
+    from trilith.engine.checkpoint_store import CheckpointStore
     from trilith.ps.store.catalog import CheckpointCatalog
     from trilith.ps.store.manifest import Manifest
 

@@ -27,8 +27,8 @@ from trilith.cluster.errors import RunError
 from trilith.cluster.fleet.job_processes import make_replica, stop_together
 from trilith.ingest.events_service.relay import EventsRelay
 from trilith.job.errors import ClusterError
-from trilith.job.opening.checkpoint_model import load_checkpoint
-from trilith.job.plan import TrainedModel
+from trilith.job.model_spec import TrainedModel
+from trilith.job.opening.checkpoint import Checkpoint
 from trilith.model.errors import ModelError
 from trilith.ps.net.feed_store import StoredBlocks
 from trilith.ps.net.routing_table import RoutingTable
@@ -252,7 +252,9 @@ class WaitingProcess:
 
     def _load(self, manifest: Manifest) -> None:
         for replica in self.replicas:
-            load_checkpoint(replica.replica, self._plan, self._location, manifest, self._notify)
+            Checkpoint(self._plan, self._location, manifest, self._notify).load_into(
+                replica.replica
+            )
 
     @cached_property
     def _impressions(self) -> AppendRecords | None:

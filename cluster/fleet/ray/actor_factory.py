@@ -40,8 +40,9 @@ if TYPE_CHECKING:
     from trilith.base.clock import Clock
     from trilith.cluster.fleet.job_processes import AppendRecords
     from trilith.cluster.fleet.ray.events_place import EventsPlace
-    from trilith.cluster.fleet.ray.shipping import Shipped
-    from trilith.job.plan import Plan, TrainedModel
+    from trilith.cluster.fleet.ray.shipping import JobText
+    from trilith.job.model_spec import TrainedModel
+    from trilith.job.plan import JobConfig
     from trilith.ps.net.access import DataAccess
     from trilith.ps.net.routing_table import Leader
     from trilith.serving.config import ServingConfig
@@ -63,7 +64,7 @@ class JobActorFactory:
     learned: The resumed model, which fixes the feature slots. Set it before creating workers or replicas.
     """
 
-    job: Shipped
+    job: JobText
     store: str = field(repr=False)
     access: DataAccess
     events: EventsPlace | None = None
@@ -72,11 +73,11 @@ class JobActorFactory:
 
     def rows_bytes(self, shards: int) -> int | None:
         """Return the default memory limit of each of `shards` shards, whose resources must be reserved."""
-        plan = self.job.plan(source=False)
+        plan = self.job.config()
         return shared_rows_budget(plan, shards, _machines(plan, shards))
 
     def shard(self, instance: str) -> tuple[type, tuple[Any, ...]]:
-        plan = self.job.plan(source=False)
+        plan = self.job.config()
         # A job that does not serve cannot get replicas later. The log always holds its newest block.
         has_readers = plan.cluster.replicas or plan.cluster.standbys
         spec = ShardActorSpec(
@@ -105,7 +106,7 @@ class JobActorFactory:
 
     def make_events(self, place: EventsPlace) -> ActorHandle:
         """Get or create the Ray actor that runs the events service. Raises MachineGoneError."""
-        needs = self.job.plan(source=False).cluster.resources.events
+        needs = self.job.config().cluster.resources.events
         return make_events(self.job.name, EventsActor, (self.job,), needs, place.node_id())
 
     @property
@@ -126,7 +127,7 @@ class WorkingWorker(WorkerActor):
 
     def __init__(
         self,
-        job: Shipped,
+        job: JobText,
         learned: TrainedModel,
         access: DataAccess,
         events_at: str | None,
@@ -143,7 +144,7 @@ class ServingReplica(ReplicaActor):
 
     def __init__(
         self,
-        job: Shipped,
+        job: JobText,
         learned: TrainedModel,
         access: DataAccess,
         events_at: str | None,
@@ -152,7 +153,7 @@ class ServingReplica(ReplicaActor):
     ) -> None:
         """Create the replica and start it. Raises job-file errors or ServerStartError."""
         set_up_process(self)
-        self._plan = plan = job.plan(source=False).fitted(learned)
+        self._plan = plan = job.config().fitted(learned)
         self._claims = ExitStack()
         start_tracing(plan.tracing, plan.name)
         warm_up(plan, duty="replica")
@@ -187,7 +188,7 @@ def node() -> tuple[str, str]:
     return f"{socket.gethostname()} ({address})", address
 
 
-def _machines(plan: Plan, shards: int) -> list[tuple[int, list[str]]]:
+def _machines(plan: JobConfig, shards: int) -> list[tuple[int, list[str]]]:
     """Return the memory that each machine offers to Ray, and the roles of the job's processes on it."""
     placed = Spreader(plan.name, plan.serve.parts).placed()
     # Surplus shards stop soon after a resharding.
@@ -203,9 +204,9 @@ def _machines(plan: Plan, shards: int) -> list[tuple[int, list[str]]]:
 
 
 def _make_worker(
-    job: Shipped, learned: TrainedModel, access: DataAccess, events_at: str | None, number: int
+    job: JobText, learned: TrainedModel, access: DataAccess, events_at: str | None, number: int
 ) -> WorkerLoop:
-    plan, clock = job.plan(source=True, events_at=events_at).fitted(learned), SystemClock()
+    plan, clock = job.plan(events_at).fitted(learned), SystemClock()
     start_tracing(plan.tracing, plan.name)
     warm_up(plan, duty="worker")
     return make_worker(
@@ -221,7 +222,7 @@ def _make_worker(
 
 
 def _make_replica(
-    plan: Plan,
+    plan: JobConfig,
     config: ServingConfig,
     access: DataAccess,
     events_at: str | None,
@@ -247,7 +248,7 @@ def _make_replica(
     )
 
 
-def _impressions(plan: Plan, events_at: str | None) -> AppendRecords | None:
+def _impressions(plan: JobConfig, events_at: str | None) -> AppendRecords | None:
     """Return a function that appends impressions durably, or None if the job does not log them."""
     settings = plan.serve.impressions
     if plan.open_topic is not None:

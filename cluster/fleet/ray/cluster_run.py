@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 
     from trilith.base.clock import Clock
     from trilith.cluster.fleet.ray.report import JobPoll, JobResult
-    from trilith.cluster.fleet.ray.shipping import Shipped
+    from trilith.cluster.fleet.ray.shipping import JobText
     from trilith.worker.metrics.progress import RunProgress
 
 # The interval between polls, and the longer one after so many polls in which a job had no news.
@@ -47,7 +47,7 @@ class ClusterRun:
 
     def __init__(
         self,
-        job: Shipped,
+        job: JobText,
         coordinator: ActorHandle,
         run: int,
         *,

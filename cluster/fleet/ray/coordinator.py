@@ -41,13 +41,13 @@ from trilith.cluster.fleet.ray.spreading import Spreader
 from trilith.cluster.fleet.running_job import RunningJob
 from trilith.cluster.status_page.incidents import Incidents
 from trilith.ingest.errors import SourceError
-from trilith.job.plan import TrainedModel
+from trilith.job.model_spec import TrainedModel
 from trilith.ps.store.description import describe
 from trilith.worker.heartbeat_deltas import DeltaReceiver
 
 if TYPE_CHECKING:
     from trilith.cluster.fleet.ray.events_place import EventsPlace
-    from trilith.cluster.fleet.ray.shipping import Shipped
+    from trilith.cluster.fleet.ray.shipping import JobText
     from trilith.ps.net.access import DataAccess
     from trilith.ps.store.resume import ResumeSpec
     from trilith.serving.heartbeat import DesiredReplicaState, ReplicaHeartbeat
@@ -83,7 +83,7 @@ class CoordinatorActor:
 
     def __init__(
         self,
-        job: Shipped,
+        job: JobText,
         access: DataAccess,
         wanted: ResumeSpec,
         events: EventsPlace | None,
@@ -96,7 +96,7 @@ class CoordinatorActor:
         set_up_process(self)
         sys.setswitchinterval(_SWITCH_INTERVAL_S)
         self._job = job
-        self._plan = job.plan(source=False)
+        self._plan = job.config()
         start_tracing(self._plan.tracing, job.name)
         self._events_at = None if events is None else events.address
         if self._plan.store is None:
@@ -129,7 +129,7 @@ class CoordinatorActor:
         self._ended = threading.Event()
         threading.Thread(target=self._begin, name="begin", daemon=True).start()
 
-    def job(self) -> Shipped:
+    def job(self) -> JobText:
         return self._job
 
     def run(self) -> int:
@@ -307,10 +307,10 @@ class CoordinatorActor:
         limit_s = self._plan.cluster.start_timeout_s
         self._fleet.start_events()  # 2
         self._step = "opening the source"
-        self._plan = self._job.plan(source=True, events_at=self._events_at)
+        self._plan = plan = self._job.plan(self._events_at)
         self._step = f"opening {printable_url(self._store_url)}"
         coordinator = Coordinator(  # 1
-            self._plan,
+            plan,
             self._fleet,
             clock=self._clock,
             notify=self._notify,

@@ -20,7 +20,7 @@ from trilith.cluster.fleet.ray.shard_actor import set_up_process
 from trilith.ingest.errors import EventsStartError
 
 if TYPE_CHECKING:
-    from trilith.cluster.fleet.ray.shipping import Shipped
+    from trilith.cluster.fleet.ray.shipping import JobText
     from trilith.ingest.joiner.status import JoinStatus
 
 logger = logging.getLogger(__name__)
@@ -35,13 +35,13 @@ class EventsHello:
 class EventsActor:
     """The events service and joiner as a Ray actor. If killed, it resumes from the event streams on disk."""
 
-    def __init__(self, job: Shipped) -> None:
+    def __init__(self, job: JobText) -> None:
         """Start the events service and the joiner. Raises job-file errors."""
         set_up_process(self)
         self._hello = EventsHello(uuid.uuid4().hex, os.getpid())
         self._ended = threading.Event()
         self._error: EventsStartError | None = None
-        plan = job.plan(source=False)
+        plan = job.config()
         self._needs = plan.cluster.resources.events
         self._loop = ClosedLoop(plan, SystemClock(), partial(_notify, job.name))
         try:

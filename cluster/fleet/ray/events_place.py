@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
     from trilith.ingest.events_service.settings import EventsServiceSection
-    from trilith.job.plan import Plan
+    from trilith.job.plan import JobConfig
     from trilith.job.schema.operator_sections import ResourcesSection
 
 _ANY_ADDRESS = ("0.0.0.0", "::")  # noqa: S104  # compared, not bound
@@ -58,7 +58,7 @@ class EventsPlace:
         raise MachineGoneError(self.machine)
 
 
-def find_place(plan: Plan, timeout_s: float) -> EventsPlace:
+def find_place(plan: JobConfig, timeout_s: float) -> EventsPlace:
     """Choose the events service's machine: the one that stores the event streams, or any with capacity.
 
     Raises ClusterTooSmallError, or RunError if the machine cannot run the service or would be unreachable.

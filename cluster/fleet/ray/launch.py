@@ -26,8 +26,8 @@ if TYPE_CHECKING:
     from trilith.cluster.fleet.ray.cluster_run import ClusterRun
     from trilith.cluster.fleet.ray.events_place import EventsPlace
     from trilith.cluster.fleet.ray.report import JobResult
-    from trilith.cluster.fleet.ray.shipping import Shipped
-    from trilith.job.plan import Plan
+    from trilith.cluster.fleet.ray.shipping import JobText
+    from trilith.job.plan import JobConfig
     from trilith.ps.store.resume import ResumeSpec
 
 _CALL_TIMEOUT_S = 10.0
@@ -35,7 +35,7 @@ _CALL_TIMEOUT_S = 10.0
 
 @contextmanager
 def running(
-    job: Shipped,
+    job: JobText,
     address: str,
     *,
     wanted: ResumeSpec,
@@ -113,7 +113,7 @@ def stopping(name: str, address: str) -> Iterator[Callable[[], JobResult | None]
 class _Launch:
     """Attaches to, starts or replaces a job on the connected Ray cluster."""
 
-    job: Shipped
+    job: JobText
     wanted: ResumeSpec
     notify: Callable[[str], None]
     step: Callable[[str], None]
@@ -164,7 +164,7 @@ class _Launch:
         2. Check that every machine can run the job.
         3. Start the job's processes.
         """
-        plan = self.job.plan(source=False)
+        plan = self.job.config()
         _clear(plan.name, self.notify, self.clock)  # 1
         return self._begin(plan, *self._look_around(plan), run=0)  # 2, 3
 
@@ -180,7 +180,7 @@ class _Launch:
         from trilith.cluster.fleet.ray.ending import end_all
         from trilith.cluster.fleet.ray.replacing import check, hand_over, replacement_lock
 
-        plan = self.job.plan(source=False)
+        plan = self.job.config()
         with ExitStack() as stack:
             try:
                 stack.enter_context(replacement_lock(plan.name))
@@ -196,7 +196,7 @@ class _Launch:
             run = max((one.run + 1 for one in old), default=0)
             return self._begin(plan, nodes, events, run=run)  # 3
 
-    def _look_around(self, plan: Plan) -> tuple[int, EventsPlace | None]:
+    def _look_around(self, plan: JobConfig) -> tuple[int, EventsPlace | None]:
         """Check the cluster's machines, and return their number and the location of the events service."""
         from trilith.cluster.fleet.ray.events_place import find_place
         from trilith.cluster.fleet.ray.probe import check_nodes
@@ -212,7 +212,9 @@ class _Launch:
         self.step("looking for the machine that has the streams")
         return nodes, find_place(plan, plan.cluster.start_timeout_s)
 
-    def _begin(self, plan: Plan, nodes: int, events: EventsPlace | None, *, run: int) -> ClusterRun:
+    def _begin(
+        self, plan: JobConfig, nodes: int, events: EventsPlace | None, *, run: int
+    ) -> ClusterRun:
         """Start the processes of a run, and leave none running on failure.
 
         1. Start the events service, if the job has one, on the machine that holds its streams.
@@ -257,7 +259,7 @@ class _Launch:
             raise
         return self._following(handle, run, attached=False)
 
-    def _start_events(self, plan: Plan, place: EventsPlace) -> None:
+    def _start_events(self, plan: JobConfig, place: EventsPlace) -> None:
         from trilith.cluster.fleet.ray.actors import make_events
         from trilith.cluster.fleet.ray.calls import call
         from trilith.cluster.fleet.ray.events_actor import EventsActor

@@ -31,8 +31,8 @@ if TYPE_CHECKING:
 
     from trilith.cluster.fleet.ray.events_place import EventsPlace
     from trilith.cluster.fleet.ray.old_replicas import FoundReplica
-    from trilith.cluster.fleet.ray.shipping import Shipped
-    from trilith.job.plan import Plan
+    from trilith.cluster.fleet.ray.shipping import JobText
+    from trilith.job.plan import JobConfig
     from trilith.job.schema.operator_sections import ResourcesSection
     from trilith.ps.store.resume import ResumeSpec
 
@@ -74,8 +74,8 @@ def is_being_replaced(job: str) -> bool:
 
 
 def check(
-    job: Shipped,
-    plan: Plan,
+    job: JobText,
+    plan: JobConfig,
     wanted: ResumeSpec,
     events: EventsPlace | None,
     notify: Callable[[str], None],
@@ -148,7 +148,7 @@ def _check_coordinator(job: str, call_s: float) -> None:
         raise NotReplacedError(job, _NOT_NOW[phase])
 
 
-def _obstacle(plan: Plan, old: Sequence[FoundReplica]) -> str | None:
+def _obstacle(plan: JobConfig, old: Sequence[FoundReplica]) -> str | None:
     """Return why the new run's replicas cannot take over from the old ones, or None if they can."""
     replicas = plan.cluster.replicas or 0
     if not replicas:
@@ -167,12 +167,12 @@ def _obstacle(plan: Plan, old: Sequence[FoundReplica]) -> str | None:
     return None
 
 
-def _try_out(job: Shipped, wanted: ResumeSpec) -> None:
-    check_plan(job.plan(source=True), wanted)
+def _try_out(job: JobText, wanted: ResumeSpec) -> None:
+    check_plan(job.plan(), wanted)
 
 
 def _check_room(
-    plan: Plan,
+    plan: JobConfig,
     events: EventsPlace | None,
     kept: Mapping[str, range],
     notify: Callable[[str], None],

@@ -4,39 +4,25 @@ from __future__ import annotations
 
 import os
 from dataclasses import dataclass, field, replace
+from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Protocol
+from typing import TYPE_CHECKING
 
 from trilith.base.local_path import local_path
 from trilith.job import parse_job
 from trilith.job.opening.access import token_variables
 from trilith.job.opening.base import base_source
 from trilith.job.opening.runtime import ProcessCounts
-from trilith.job.opening.source import NoSource
-from trilith.job.plan import with_options
-from trilith.job.planner import resolve
+from trilith.job.plan import JobConfig, with_options
+from trilith.job.planner import configure, resolve
 from trilith.job.schema.document import ErrorLocations, variables_of
 from trilith.ps.store.serving_record import ModelSource  # noqa: TC001  # pickled by its name
 
 if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from trilith.job.model_spec import AnySpec
     from trilith.job.plan import Plan
-
-
-class Shipped(Protocol):
-    """A picklable job that resolves to the same configuration on every machine."""
-
-    @property
-    def name(self) -> str:
-        """The job's name."""
-        ...
-
-    def plan(self, *, source: bool, events_at: str | None = None) -> Plan:
-        """Build the resolved job configuration. The data source is opened only if `source` is True."""
-        ...
-
-    def difference(self, other: Shipped) -> str | None:
-        """Describe how this job differs from another of the same name, or return None if they are equal."""
-        ...
 
 
 @dataclass(frozen=True, slots=True)
@@ -96,10 +82,18 @@ class JobText:
             keep_going=keep_going,
             base=base,
         )
-        shipped.plan(source=False)
+        shipped.config()
         return shipped
 
-    def plan(self, *, source: bool, events_at: str | None = None) -> Plan:
+    def config(self) -> JobConfig:
+        """Resolve the job without opening its source. The result is the same on every machine."""
+        return self._resolved(configure)
+
+    def plan(self, events_at: str | None = None) -> Plan:
+        """Resolve the job and open its source."""
+        return self._resolved(partial(resolve, events_at=events_at, only_trains=True))
+
+    def _resolved(self, resolver: Callable[..., AnySpec]) -> AnySpec:
         job = parse_job(
             self.text,
             file=self.file,
@@ -109,22 +103,18 @@ class JobText:
         spread = self.spread
         if spread.replicas is None and job.settings.cluster.replicas is None:
             spread = replace(spread, replicas=job.settings.serve.replicas if self.serve else 0)
-        plan = resolve(
+        config = resolver(
             job,
-            source=None if source else NoSource(),
             store=self.store,
             init_from=self.init_from,
             spread=spread,
             follow=self.serve,
-            events_at=events_at,
             base=self.base,
-            only_trains=True,
         )
-        return with_options(plan, max_examples=self.max_examples, keep_going=self.keep_going)
+        return with_options(config, max_examples=self.max_examples, keep_going=self.keep_going)
 
-    def difference(self, other: Shipped) -> str | None:
-        if not isinstance(other, JobText):
-            return "it is a different kind of job"
+    def difference(self, other: JobText) -> str | None:
+        """Describe how this job differs from another of the same name, or return None if they are equal."""
         if self.text != other.text:
             return f"its job file differs from {other.file}"
         if replace(self, file="") != replace(other, file=""):

@@ -19,10 +19,10 @@ from trilith.base.errors import (
     SpecError,
     StoreError,
 )
-from trilith.cluster.coordinator.checkpoint_store import CheckpointStore
 from trilith.cluster.coordinator.checkpoints import Checkpoints
 from trilith.cluster.coordinator.last_checkpoint import LastCheckpoint
 from trilith.cluster.coordinator.operation_tracker import NO_REPORTER
+from trilith.engine.checkpoint_store import CheckpointStore
 from trilith.ingest.sources.passes import name_in_pass
 from trilith.ps.block.block import Cursor
 from trilith.ps.shard.spec import ShardSpec

@@ -9,13 +9,12 @@ from tests.simulation.served import challenger_of, served_counts
 from tests.simulation.store import MemoryStore
 from tests.simulation.stream import expected_counts
 from trilith.base.errors import StoreUnavailableError
-from trilith.cluster.admin.offline.store import OfflineStore
 from trilith.cluster.coordinator.context import Hold
+from trilith.job.opening.checkpoint import open_checkpoint
 from trilith.ps.store.catalog import CheckpointCatalog
 from trilith.ps.store.envelope import FileKind, seal_record
 from trilith.ps.store.names import SERVING
 from trilith.ps.store.serving_record import read_serving_record
-from trilith.tools.stored_model import load_stored_model
 
 LENGTHS = {"p": 80}
 
@@ -292,14 +291,16 @@ def test_a_frozen_server_obeys_a_pause_and_other_readers_do_not(started, monkeyp
     world.target.pause("publishing")
     world.train_to(40, saved=True)
     monkeypatch.setattr(
-        OfflineStore, "at", lambda _: OfflineStore(world.cluster.store, world.scheduler)
+        "trilith.job.opening.checkpoint.open_location", lambda _: world.cluster.store
     )
     for is_served, offset in ((False, 40), (True, 10)):
         with world.scheduler.atomic():
-            model = load_stored_model(
-                world.cluster.plan, None, world.scheduler, said.append, is_served=is_served
+            plan = world.cluster.plan
+            checkpoint = open_checkpoint(
+                plan, plan.store_url, None, said.append, is_served=is_served
             )
-        assert serves(world, offset, model.replica)
+            replica = checkpoint.read_replica(world.scheduler)
+        assert serves(world, offset, replica)
     assert len(said) == 1
 
 

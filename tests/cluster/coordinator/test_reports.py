@@ -15,13 +15,12 @@ from trilith.cluster.coordinator.status import standby_faults, unusable_processe
 from trilith.cluster.coordinator.stream_state import (
     metrics_of,
     reset_metrics_notes,
-    state_in,
     summary_of,
     uneven_partitions,
 )
 from trilith.ps.store.manifest import ShardChain
 from trilith.worker.metrics.progressive import MetricsSpec, ProgressiveMetrics
-from trilith.worker.state import WorkerState
+from trilith.worker.state import WorkerState, state_in
 
 
 @pytest.fixture

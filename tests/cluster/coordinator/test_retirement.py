@@ -5,12 +5,12 @@ import pytest
 from tests.cluster.coordinator.world import NEVER_S
 from trilith.base.errors import SpecError
 from trilith.cluster.coordinator.operations import retirement
-from trilith.cluster.coordinator.stream_state import state_in
 from trilith.ps.store.block_file import read_block
 from trilith.ps.store.diff import diff_checkpoints
 from trilith.ps.store.names import RETIRED, retired_in
 from trilith.ps.store.retired import with_retired
 from trilith.ps.store.verify import verify
+from trilith.worker.state import state_in
 
 A, B, C, D = FILES = [f"{name}.csv@{name * 12}" for name in "abcd"]
 

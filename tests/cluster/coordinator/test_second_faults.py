@@ -11,9 +11,9 @@ from trilith.base.errors import (
     StoreError,
     StoreUnavailableError,
 )
-from trilith.cluster.coordinator.checkpoint_store import CheckpointStore
 from trilith.cluster.coordinator.checkpoints import Checkpoints
 from trilith.cluster.coordinator.operations import rollback
+from trilith.engine.checkpoint_store import CheckpointStore
 from trilith.ps.store.names import base_name, block_name
 from trilith.worker.errors import WorkerStateError
 

@@ -159,4 +159,4 @@ def on_a_cluster(
             assert run.finish().unsaved is None
 
         [page_url] = [line.split()[-1] for line in encoded if line.startswith("status page: ")]
-        yield RunningCounts(target, job.plan(source=True), folder, encoded, end, page_url)
+        yield RunningCounts(target, job.plan(), folder, encoded, end, page_url)

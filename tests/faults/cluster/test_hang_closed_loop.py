@@ -140,6 +140,6 @@ def test_no_hang_changes_what_is_learned_from_visitors(
     assert found == Counter(list(wanted))
     assert {(one["request_id"], one["item"]): one["click"] for one in examples} == wanted
     assert sum(wanted.values()) > 0
-    plan, manifest = job.plan(source=True), newest(tmp_path)
+    plan, manifest = job.plan(), newest(tmp_path)
     assert counts(tmp_path, plan, manifest) == Occurrences(plan).up_to(manifest.positions)
     assert result.unsaved is None

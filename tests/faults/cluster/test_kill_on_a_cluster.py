@@ -83,7 +83,7 @@ def test_nothing_is_lost_and_nobody_gets_an_error(
         assert world.load.responded > 0
     manifest = newest(tmp_path)
     [positions] = {tuple(sorted(chain.positions.items())) for chain in manifest.shards}
-    plan = world.job.plan(source=True)
+    plan = world.job.plan()
     stream = Occurrences(plan)
     assert counts(tmp_path, plan, manifest) == stream.up_to(dict(positions))
     assert counted(tmp_path, plan, manifest) == stream.of_items(dict(positions))

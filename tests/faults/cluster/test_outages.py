@@ -297,7 +297,7 @@ def test_serving_outlives_the_coordinator_the_head_and_a_host(
     assert [one for one in unsent if abs(one["at_s"] - cut_s) > UNSENT_S] == []
     # The model counts what it trains on.
     monkeypatch.setenv("TOKEN", site.token)
-    plan = JobText.read(site.file, spread=ProcessCounts(), serve=True).plan(source=True)
+    plan = JobText.read(site.file, spread=ProcessCounts(), serve=True).plan()
     manifest = newest(site.folder)
     assert trained(manifest) == examples.total()
     assert counts(site.folder, plan, manifest) == Occurrences(plan).up_to(manifest.positions)

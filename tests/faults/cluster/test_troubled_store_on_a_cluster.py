@@ -67,6 +67,6 @@ def test_a_cluster_goes_on_while_its_store_is_in_trouble(
         assert world.load.errors == []
         manifest = newest(tmp_path, URL)
         [positions] = {tuple(sorted(chain.positions.items())) for chain in manifest.shards}
-        plan = world.job.plan(source=True)
+        plan = world.job.plan()
         assert counts(tmp_path, plan, manifest, URL) == Occurrences(plan).up_to(dict(positions))
     record_property("troubles_of_a_store", TIMES * len(TROUBLES))

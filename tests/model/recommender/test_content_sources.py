@@ -76,7 +76,7 @@ def inputs_of(model, user, *history):
     """Return the raw inputs of a request's candidates by item and input, after logging the user's history."""
     model.partial_fit(table([{"user": user, "item": item} for item in history]))
     engine = model._engine("test")
-    retrieval, pull = engine.plan.make_model().retrieval, engine.client.pull
+    retrieval, pull = engine.spec.make_model().retrieval, engine.client.pull
     retrieval.ranker.scale = lambda _: None
     users = np.array([fid(retrieval.state.user_slot, user)], np.uint64)
     requests = Requests.of(users, np.array([engine.event_ts_us / 1e6]), pull({USERS: users})[USERS])
@@ -117,7 +117,7 @@ def test_a_job_has_only_the_sources_that_it_can_use():
     def sources(*features):
         model = trilith.Model("recommender", features=list(features))
         engine = model.fit({"user": [1], "item": [2], "price": [3.0]})._engine("test")
-        return [type(one).__name__ for one in engine.plan.make_model().retrieval.sources]
+        return [type(one).__name__ for one in engine.spec.make_model().retrieval.sources]
 
     assert sources() == sources("price")
     assert {*sources({"name": "price", "kind": "categorical"})} - {*sources()} == {

@@ -46,7 +46,7 @@ def test_a_record_with_a_position_is_quarantined_if_its_file_has_no_label(tmp_pa
     found = job.train()
     assert found.quarantined == {"label 'click' is missing, but the record has a position": 1}
     # A stream may lack the column altogether.
-    examples = job.model._engine("test").plan.examples
+    examples = job.model._engine("test").spec.examples
     records = pa.RecordBatch.from_pydict({"user": [1], "item": [1], "position": [0]})
     assert len(examples.assemble(records, np.zeros(1, np.int64)).bad_rows) == 1
 

@@ -30,7 +30,7 @@ def fitted(events, **keys):
 
 def state_of(model):
     engine = model._engine("test")
-    return engine.plan.make_model().retrieval.state, engine.client.pull
+    return engine.spec.make_model().retrieval.state, engine.client.pull
 
 
 @pytest.mark.parametrize("batch_size", [1, 7, 500])

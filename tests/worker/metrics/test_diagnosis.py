@@ -87,9 +87,17 @@ def test_high_staleness_is_named_and_the_status_page_warns():
     metrics, skew = measured(*[NOISY] * 6), WorkerSkew(16)
     assert (
         "staleness"
-        not in underperformance(metrics, skew, training_setup(pipelined, in_one_process=True)).cause
+        not in underperformance(
+            metrics,
+            skew,
+            training_setup(pipelined, in_one_process=True, staleness=pipelined.cluster.staleness),
+        ).cause
     )
-    found = underperformance(metrics, skew, training_setup(pipelined, in_one_process=False))
+    found = underperformance(
+        metrics,
+        skew,
+        training_setup(pipelined, in_one_process=False, staleness=pipelined.cluster.staleness),
+    )
     assert "cluster.staleness" in found.cause
     job = replace(job_at(100, np.random.default_rng(1)), underperformance=found)
     [problem] = [one for one in problems_of(job) if one.kind == "quality"]

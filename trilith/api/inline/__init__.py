@@ -1,4 +1,4 @@
-"""Run a job's model in the calling thread, without a coordinator, ports or background services (ADR 0087).
+"""The methods of a Model on its engine, for tables, single records, slates and recommendations (ADR 0087).
 
-Interface: `engine.InlineEngine`, `predictions`, `single_records.SingleRecords` and `saving`.
+Interface: `predictions`, `single_records`, `choices`, `recommendations`, and `saving` for pickles.
 """

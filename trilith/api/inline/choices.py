@@ -16,7 +16,8 @@ from trilith.serving.requests import compact_request
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from trilith.api.inline.engine import InlineEngine
+    from trilith.engine.engine import Engine
+    from trilith.serving.config import ServingConfig
     from trilith.serving.exploration.policies import Explore, Slate
 
     Record = dict[str, Any]
@@ -25,8 +26,8 @@ if TYPE_CHECKING:
 class InlineChooser:
     """Chooses slates with an engine's current model. Not thread-safe."""
 
-    def __init__(self, engine: InlineEngine) -> None:
-        spec, serve = engine.predictor.spec, engine.plan.serve
+    def __init__(self, engine: Engine, serve: ServingConfig) -> None:
+        spec, self._random_share = engine.predictor.spec, serve.random_share
         given = spec, serve.max_candidates, serve.max_ids
         self._engine, self._rules = engine, rules_of(*given)
         self._reader = FastPathReader(*given) if FastPathReader.can_read(spec) else None
@@ -41,15 +42,15 @@ class InlineChooser:
         request_id: str,
     ) -> Slate:
         """Return the slate for a request, ignoring extra columns. Raises BadRequestError or RecordsError."""
-        plan, predictor = self._engine.plan, self._engine.predictor
+        predictor = self._engine.predictor
         known = [self._known(one) for one in candidates]
         # Candidates without any of the model's columns are a mistake, which read_query() reports.
         request = compact_request(self._known(context), known if any(known) else candidates)
         ask_for_slate(request, places, explore)
         named = None if explore is None else request.explore
         explore = explore_of(named, request.places, predictor.default_policy)
-        wanted = SlateRequest(explore, request_id, plan.serve.random_share)
-        time, now_us = plan.examples.event_time, self._engine.clock.now_us()
+        wanted = SlateRequest(explore, request_id, self._random_share)
+        time, now_us = self._engine.spec.examples.event_time, self._engine.clock.now_us()
         if isinstance(time, EventTimeSpec) and value_of(context, time.column) is not None:
             now_us = time_of(context, time, "predicted")
         features = None

@@ -38,8 +38,8 @@ from trilith.worker.example_learners import ExampleLearner
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
-    from trilith.api.inline.engine import InlineEngine
     from trilith.base.arrays import F32
+    from trilith.engine.engine import Engine
     from trilith.ps.shard.example_push import ShardSteps
     from trilith.worker.learners import Learner
 
@@ -51,8 +51,8 @@ _identity_of_text = lru_cache(maxsize=1 << 16)(identity_of)
 class PlainRecords:
     """The fast path for one engine. Call finish() before anything else reads the shard's offsets or changes it."""
 
-    def __init__(self, engine: InlineEngine, learner: ExampleLearner, label: LabelSpec) -> None:
-        self._features = features = engine.plan.examples.features
+    def __init__(self, engine: Engine, learner: ExampleLearner, label: LabelSpec) -> None:
+        self._features = features = engine.spec.examples.features
         self._ids = [
             (at, one.columns[0], one.slot << IDENTITY_BITS)
             for at, one in enumerate(features.with_fids)
@@ -61,9 +61,9 @@ class PlainRecords:
         self._values = [object()] * len(self._ids)
         self._numbers = [*enumerate(one.columns[0] for one in features.dense if one.columns)]
         self._label, self._loss, self._layout = label.column, label.loss, features.layout
-        encoding = engine.plan.examples.encodings.get(label.column, USUAL_ENCODING)
+        encoding = engine.spec.examples.encodings.get(label.column, USUAL_ENCODING)
         self._binary = (0, 1) if encoding == USUAL_ENCODING else ()  # these need no decoding
-        self._shard, self._model = engine.shards[0], Pipeline.of(engine.plan.make_model())
+        self._shard, self._model = engine.shards[0], Pipeline.of(engine.spec.make_model())
         # Views of the dense variables, which are valid until finish().
         self._dense: Mapping[str, F32] = {}
         self._variables = list(self._model.dense_shapes())
@@ -83,20 +83,20 @@ class PlainRecords:
         self._pairs: PlainPairs | None = None
 
     @classmethod
-    def of(cls, engine: InlineEngine, learner: Learner) -> PlainRecords | None:
+    def of(cls, engine: Engine, learner: Learner) -> PlainRecords | None:
         """Return the fast path for an engine, or None if its model needs the general path."""
-        plan, examples = engine.plan, engine.plan.examples
-        features, label, model = examples.features, examples.label, Pipeline.of(plan.make_model())
+        spec, examples = engine.spec, engine.spec.examples
+        features, label, model = examples.features, examples.label, Pipeline.of(spec.make_model())
         extras = (
             *(examples.explode, examples.named, examples.weight, examples.sampling),
             *(examples.checks, features.computed, features.held),
             *(one is not features.pairs for one in features.enrichers),
-            *(features.slate_columns, plan.train.unique, model.offsets),
+            *(features.slate_columns, spec.train.unique, model.offsets),
             *(one.name != STACKING for one in model.corrections),
         )
         is_plain = (
             not any(extras)
-            and all(one.is_state or isinstance(one.rule, Kalman) for one in plan.shards[0].tables)
+            and all(one.is_state or isinstance(one.rule, Kalman) for one in spec.shards[0].tables)
             and features.missing == USUAL_MISSING
             and not any("." in name for name in examples.columns)
             and 0 < len(features.slots) == len(features.with_fids)

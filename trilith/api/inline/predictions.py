@@ -14,8 +14,8 @@ from trilith.tools.scoring.scorers import StoredScorer
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
-    from trilith.api.inline.engine import InlineEngine
     from trilith.base.arrays import F32, I64
+    from trilith.engine.engine import Engine
     from trilith.ingest.stream.events import EventChunk
     from trilith.tools.scoring.records import ExampleReader
 
@@ -27,9 +27,7 @@ class Predictions(NamedTuple):
     rejected: dict[int, str]
 
 
-def predicted(
-    engine: InlineEngine, reader: ExampleReader, chunks: Iterable[EventChunk]
-) -> Predictions:
+def predicted(engine: Engine, reader: ExampleReader, chunks: Iterable[EventChunk]) -> Predictions:
     """Predict every record, or every item if records have lists. Raises FeatureError or ServingError."""
     if not reader.slate_columns:
         return _predicted(engine, reader, chunks)
@@ -38,9 +36,7 @@ def predicted(
         return _predicted(engine, reader, whole_slates(chunks, reader.slate_keys, spill))
 
 
-def _predicted(
-    engine: InlineEngine, reader: ExampleReader, chunks: Iterable[EventChunk]
-) -> Predictions:
+def _predicted(engine: Engine, reader: ExampleReader, chunks: Iterable[EventChunk]) -> Predictions:
     scorer, outputs = StoredScorer(engine.predictor), len(reader.answers)
     records: list[I64] = [np.empty(0, np.int64)]
     values: list[F32] = [np.empty((0, outputs), np.float32)]

@@ -19,19 +19,20 @@ from trilith.serving.recommend.recommender import recommender_of
 from trilith.serving.recommend.request_rules import context_of
 
 if TYPE_CHECKING:
-    from trilith.api.inline.engine import InlineEngine
     from trilith.api.inline.served_inputs import ServedInputs
     from trilith.base.arrays import U64
+    from trilith.engine.engine import Engine
     from trilith.serving import predict_pb2 as pb
+    from trilith.serving.config import ServingConfig
     from trilith.serving.recommend.messages import Recommendation
 
 
 class InlineRecommender:
     """Recommends items with an engine's current model. A feed keeps the inputs in `served`. Not thread-safe."""
 
-    def __init__(self, engine: InlineEngine, served: ServedInputs | None) -> None:
+    def __init__(self, engine: Engine, serve: ServingConfig, served: ServedInputs | None) -> None:
         """Create the recommender. Raises SpecError if the model does not recommend."""
-        serve, self._spec = engine.plan.serve, engine.predictor.spec
+        self._spec = engine.predictor.spec
         found = recommender_of(
             engine.predictor,
             serve.recommend,
@@ -47,7 +48,7 @@ class InlineRecommender:
         self._engine, self._recommender, self._served = engine, found, served
         found.retriever.before_scan = self._load
         self._rules = rules_of(self._spec, serve.max_candidates, serve.max_ids)
-        self._model = engine.plan.make_model()
+        self._model = engine.spec.make_model()
         self._loaded_at: int | None = None
 
     def user_column(self) -> str:

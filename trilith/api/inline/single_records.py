@@ -16,7 +16,7 @@ from trilith.ingest.errors import RecordsError
 from trilith.ingest.events_service.python_records import values_column
 from trilith.ingest.sources.json_values import member
 from trilith.ingest.stream.events import EventChunk
-from trilith.job.plan import source_columns
+from trilith.job.model_spec import source_columns
 from trilith.model.assembly.event_time import EventTimeSpec, OffsetClock
 from trilith.model.columns.packed import members_of
 from trilith.model.columns.times import plain_time_us
@@ -30,7 +30,7 @@ from trilith.worker.stream.preparation import Prepared, prepare
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping, Sequence
 
-    from trilith.api.inline.engine import InlineEngine
+    from trilith.engine.engine import Engine
     from trilith.worker.learners import Ready
 
     Record = Mapping[str, Any]
@@ -45,17 +45,17 @@ _ENTRIES = 4
 class SingleRecords:
     """The one-record interface of an engine. Call flush() before using the engine in any other way."""
 
-    def __init__(self, engine: InlineEngine) -> None:
-        plan, examples = engine.plan, engine.plan.examples
+    def __init__(self, engine: Engine) -> None:
+        spec, examples = engine.spec, engine.spec.examples
         self._engine, self._shard = engine, engine.shards[0]
         self._learner = engine.learners.make_learner(engine.client)
-        self._columns = source_columns(examples, plan.train)
+        self._columns = source_columns(examples, spec.train)
         if examples.impressions is not None:
             self._columns = tuple(dict.fromkeys([*self._columns, *examples.optional_columns]))
         time = examples.event_time
         self._time = time if isinstance(time, EventTimeSpec) else None
         self._clock = time if isinstance(time, OffsetClock) else OffsetClock()
-        self._max_jump_us = (plan.train.max_jump_s or math.inf) * 1e6
+        self._max_jump_us = (spec.train.max_jump_s or math.inf) * 1e6
         # The previous record's time, if it jumped so far ahead that a second record must confirm it.
         self._doubted_us: int | None = None
         self._offset = engine.client.positions().get(_PARTITION, 0)
@@ -72,7 +72,7 @@ class SingleRecords:
         engine = self._engine
         available = [name for name in self._columns if value_of(record, name) is not None]
         reader = ExampleReader(
-            replace(engine.plan.examples, explode=None),
+            replace(engine.spec.examples, explode=None),
             available,
             engine.clock.now_us(),
             engine.event_ts_us,
@@ -130,8 +130,8 @@ class SingleRecords:
         return next(self._engine.learners.readied([prepared], self._learner))
 
     def _prepared(self, records: MicroBatch) -> Prepared:
-        plan = self._engine.plan
-        [prepared] = prepare([records], plan.examples, self._engine.clock, None, plan.train.unique)
+        spec = self._engine.spec
+        [prepared] = prepare([records], spec.examples, self._engine.clock, None, spec.train.unique)
         return prepared
 
     def _micro_batch(

@@ -10,13 +10,13 @@ from trilith.base.jit.signatures import all_kernels, signatures_of
 from trilith.job.warmup import warm_up_tasks
 
 if TYPE_CHECKING:
-    from trilith.job.plan import Plan
+    from trilith.job.plan import JobConfig
 
 # These kernels compile slowest. The plan's warm-up compiles them if the plan needs them.
 _BY_PLAN = ("ps.kernels.examples.", "ps.kernels.logistic.")
 
 
-def compile_ahead(plan: Plan | None) -> None:
+def compile_ahead(plan: JobConfig | None) -> None:
     """Compile the numba kernels for one job, or for any job if None, on all cores."""
     kernels = all_kernels()
     tasks = [] if plan is None else warm_up_tasks(plan, "everything")

@@ -4,21 +4,21 @@ from __future__ import annotations
 
 import os
 from dataclasses import replace
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from trilith.job.errors import JobFileError
-from trilith.job.opening.access import token_variables
-from trilith.job.opening.source import NoSource
-from trilith.job.planner import resolve
+from trilith.job.opening.join import open_join
+from trilith.job.plan import JobConfig
 from trilith.job.schema.document import read_document
 from trilith.job.schema.job_file import checked_job
+from trilith.job.spec_builder import build_spec
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
     from pathlib import Path
 
     from trilith.job import LoadedJob
-    from trilith.job.plan import Plan
     from trilith.job.schema.document import Document, KeyPath
 
 _STAND_IN = "not-set-while-kernels-are-compiled"
@@ -38,14 +38,19 @@ class _Environment(dict[str, str]):
         return super().get(name, default)
 
 
-def standalone_plan_of(file: Path) -> Plan | None:
+def standalone_plan_of(file: Path) -> JobConfig | None:
     """Return a job file's configuration, or None if that needs a base model's store. Raises JobFileError."""
     environment = _Environment(file)
     job = _job_of(read_document(file, environment), environment)
     if job.settings.base is not None:
         return None
-    tokens = dict.fromkeys(token_variables(job.settings), _STAND_IN)
-    return resolve(replace(job, environment={**environment, **tokens}), source=NoSource())
+    # Of the deployment, only these settings decide which kernels a job needs.
+    return JobConfig(
+        **vars(build_spec(job)),
+        serve=job.settings.serve,
+        store=job.settings.store,
+        open_join=None if job.settings.join is None else partial(open_join, job, workers=1),
+    )
 
 
 def _job_of(document: Document, environment: _Environment) -> LoadedJob:

@@ -14,7 +14,7 @@ from trilith.ingest.errors import CutShortError, SourceError, UnusableDataError
 from trilith.ingest.stream.events import ContentAddressedSource
 from trilith.job.data_notes.ids import IdSample
 from trilith.job.data_notes.label_leakage import LeakageDetector
-from trilith.job.plan import source_columns
+from trilith.job.model_spec import source_columns
 from trilith.model.assembly.event_time import OffsetClock
 from trilith.model.columns.computed import nondeterminism_warning, nondeterministic_columns
 from trilith.model.features import FidFeature

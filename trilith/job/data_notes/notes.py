@@ -88,8 +88,9 @@ _CHECKS: Sequence[Callable[[DataPreview], Iterable[str]]] = (
 
 
 def data_notes(
-    job: LoadedJob, examples: ExampleSpec, source: Source, *, workers: int = 1
+    job: LoadedJob, examples: ExampleSpec, source: Source | None, *, workers: int = 1
 ) -> list[str]:
-    """Return one-line warnings about the first records."""
-    preview = DataPreview(job, examples, list(first_records(source)), source, workers)
+    """Return one-line warnings about the first records. Without a source, only the settings are checked."""
+    heads = [] if source is None else list(first_records(source))
+    preview = DataPreview(job, examples, heads, source, workers)
     return [*dict.fromkeys(note for check in _CHECKS for note in check(preview))]

@@ -2,28 +2,23 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 from trilith.base.clock import SystemClock
-from trilith.job.opening.access import token_variables
-from trilith.job.opening.source import NoSource
+from trilith.base.errors import NoStoreError
+from trilith.job.opening.runtime import store_section
 from trilith.job.recipe.defaults import Defaults
-from trilith.job.schema.document import url_or_path
+from trilith.job.schema.document import ErrorLocations, url_or_path
 from trilith.job.schema.job_file import parse_job
 from trilith.ps.store.serving_record import ModelSource
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
+    from trilith.job.model_spec import ModelSpec
     from trilith.job.opening.base_models import StoredBases
-    from trilith.job.plan import Plan
-    from trilith.job.schema.document import ErrorLocations
     from trilith.job.schema.job_file import LoadedJob
-
-# A placeholder for the tokens of services that are never started.
-_NO_TOKEN = "no-token-is-needed"  # noqa: S105
 
 
 def base_source(job: LoadedJob, errors: ErrorLocations) -> ModelSource | None:
@@ -44,12 +39,12 @@ def base_source(job: LoadedJob, errors: ErrorLocations) -> ModelSource | None:
 def bases_of(
     job: LoadedJob,
     errors: ErrorLocations,
-    resolve: Callable[..., Plan],
+    build_spec: Callable[[LoadedJob], ModelSpec],
     source: ModelSource | None = None,
 ) -> StoredBases | None:
     """Open the snapshots of the job's base model, or return None if there is no base.
 
-    `resolve` builds the base job's plan, and `source` overrides its local file. Raises JobFileError, also if
+    `build_spec` builds the base job's model, and `source` overrides its local file. Raises JobFileError, also if
     there is no snapshot yet.
     """
     section = job.settings.base
@@ -61,21 +56,20 @@ def bases_of(
     )
     if other.settings.base is not None:
         errors.reject(("base", "job"), f"base job {other.name} must not have a base itself")
-    # None of the base job's services start here.
-    tokens = dict.fromkeys(token_variables(other.settings), _NO_TOKEN)
-    plan = resolve(
-        replace(other, environment={**other.environment, **tokens}),
-        source=NoSource(),
-        store=source.store,
+    spec, store = (
+        build_spec(other),
+        store_section(other, ErrorLocations(other.document), source.store),
     )
-    if plan.examples.label.loss.name != Defaults(job).loss.name or other.settings.labels:
+    if spec.examples.label.loss.name != Defaults(job).loss.name or other.settings.labels:
         errors.reject(
             ("base", "job"),
             f"job {other.name} predicts something else: both jobs need a single label with the same loss",
         )
     from trilith.job.opening.base_models import StoredBases
 
-    bases = StoredBases(plan, SystemClock(), section.look_every)
     with errors.located_at("base"):
+        if store is None:
+            raise NoStoreError("a base model")
+        bases = StoredBases(spec, store.url, SystemClock(), section.look_every)
         bases.snapshots()
     return bases

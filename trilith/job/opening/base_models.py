@@ -11,9 +11,9 @@ from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Self
 from weakref import WeakValueDictionary
 
-from trilith.base.errors import NoCheckpointError, NoStoreError, PsError, SpecError
+from trilith.base.errors import NoCheckpointError, PsError, SpecError
 from trilith.base.redaction import printable_url
-from trilith.job.opening.checkpoint_model import read_model
+from trilith.job.opening.checkpoint import Checkpoint
 from trilith.model.features.pair_counts import PairCount
 from trilith.ps.features import feature_differences
 from trilith.ps.store.catalog import CheckpointCatalog
@@ -23,7 +23,7 @@ from trilith.ps.store.opening import open_location
 if TYPE_CHECKING:
     from trilith.base.arrays import F32
     from trilith.base.clock import Clock
-    from trilith.job.plan import Plan
+    from trilith.job.model_spec import ModelSpec
     from trilith.model.batch import Batch
     from trilith.model.features import FeatureLayout
     from trilith.ps.features import Features
@@ -69,10 +69,11 @@ class _Newest:
 class StoredBases:
     """A provider of frozen base models that polls another job's checkpoint store for new snapshots.
 
-    `plan` is that other job's configuration. `features` are those of the model trained on top, if known.
+    `spec` and `url` are that job's model and store. `features` are those of the model trained on top, if known.
     """
 
-    plan: Plan
+    spec: ModelSpec
+    url: str = field(repr=False)
     clock: Clock
     poll_every_s: float
     features: Features | None = None
@@ -80,13 +81,6 @@ class StoredBases:
 
     def beneath(self, features: Features) -> Self:
         return replace(self, features=features)
-
-    @property
-    def url(self) -> str:
-        """The URL of the checkpoint store. Raises NoStoreError."""
-        if self.plan.store is None:
-            raise NoStoreError("a base model")
-        return self.plan.store.url
 
     def snapshots(self) -> list[Snapshot]:
         """Return the snapshots, newest first. Raises StoreError, or NoCheckpointError if there are none."""
@@ -98,7 +92,7 @@ class StoredBases:
         if not found:
             raise NoCheckpointError(
                 f"store {printable_url(self.url)} has no snapshot to use as a base model; train job "
-                f"{self.plan.name}, then run: ps-admin snapshot create -t {printable_url(self.url)}"
+                f"{self.spec.name}, then run: ps-admin snapshot create -t {printable_url(self.url)}"
             )
         return sorted(found, key=lambda one: one.created_us, reverse=True)
 
@@ -131,7 +125,7 @@ class StoredBases:
                 if chosen is None or chosen.created_us < number:
                     raise NoCheckpointError(
                         f"the base model is no longer in store {printable_url(self.url)}, and no newer "
-                        f"snapshot is compatible; train job {self.plan.name} again and create a snapshot"
+                        f"snapshot is compatible; train job {self.spec.name} again and create a snapshot"
                     )
                 if number:
                     logger.warning(
@@ -179,16 +173,16 @@ class StoredBases:
             held = _HELD.get(key)
             if held is None:
                 location = open_location(self.url)
-                model = read_model(
-                    self.plan, location, snapshot.manifest, self.clock, logger.warning
+                checkpoint = Checkpoint.of(self.spec, location, snapshot.manifest, logger.warning)
+                held = _HELD[key] = StoredBase(
+                    snapshot.created_us, checkpoint.predictor(self.clock)
                 )
-                held = _HELD[key] = StoredBase(snapshot.created_us, model.predictor(self.clock))
             return held
 
     def _invalid_record(self, snapshot: Snapshot) -> str:
         manifest = snapshot.manifest
         if not manifest.holds_model:
-            return f"it was created before job {self.plan.name} had trained"
+            return f"it was created before job {self.spec.name} had trained"
         stored, own = manifest.description.features, self.features
         if own is None:
             return ""

@@ -10,10 +10,9 @@ from typing import TYPE_CHECKING
 from trilith.base.errors import IncompatibleModelError, NoCheckpointError, NoStoreError, SpecError
 from trilith.base.redaction import printable_url
 from trilith.job.errors import JobFileError
-from trilith.job.opening.access import token_variables
 from trilith.job.opening.base import base_source
-from trilith.job.opening.source import NoSource
-from trilith.job.plan import TrainedModel
+from trilith.job.opening.checkpoint import Checkpoint
+from trilith.job.opening.runtime import store_section
 from trilith.job.schema.compatibility import require, setting_warnings
 from trilith.job.schema.document import ErrorLocations
 from trilith.job.schema.job_file import parse_job
@@ -27,18 +26,15 @@ from trilith.serving.server.served_models import FollowedModel
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection
 
-    from trilith.job.plan import Plan
+    from trilith.job.model_spec import ModelSpec
     from trilith.job.schema.job_file import LoadedJob
     from trilith.ps.store.serving_record import ModelSource
 
 logger = logging.getLogger(__name__)
 
-# A placeholder for the tokens of services that are never started.
-_NO_TOKEN = "no-token-is-needed"  # noqa: S105
-
 
 def followed_model(
-    source: ModelSource, resolve: Callable[..., Plan], host: LoadedJob | None = None
+    source: ModelSource, build_spec: Callable[..., ModelSpec], host: LoadedJob | None = None
 ) -> FollowedModel:
     """Describe another job's newest checkpoint, so that the job `host` can serve it as a challenger.
 
@@ -53,26 +49,27 @@ def followed_model(
     _check_loads(job, () if host is None else (*_loads(host), *host.settings.serve.modules))
     base = _base_of(job)
     job = replace(job, served_from=None if host is None else host.document.folder)
-    # Resolving the job requires its tokens, although none of its services start here.
-    job = replace(job, environment=dict.fromkeys(token_variables(job.settings), _NO_TOKEN))
-    plan = resolve(job, source=NoSource(), store=source.store, base=base)
+    spec, store = (
+        build_spec(job, base),
+        store_section(job, ErrorLocations(job.document), source.store),
+    )
     for name in job.settings.model.loads:
         if other := other_source(name, job.document.folder):
             raise SpecError(
                 f"module {name} of {job.name} differs from {other}, which the servers have already "
                 "loaded; give the changed module another name"
             )
-    if plan.store is None:
+    if store is None:
         raise NoStoreError(f"serving model {job.name}")
-    url = plan.store.url
-    manifest = CheckpointCatalog(open_location(url)).newest_intact()
+    url, location = store.url, open_location(store.url)
+    manifest = CheckpointCatalog(location).newest_intact()
     if manifest is None or not manifest.holds_model:
         raise NoCheckpointError(
             f"store {printable_url(url)} of job {job.name} holds no model yet; start the job with "
             f"trilith train {source.file}, and add its model after the first checkpoint"
         )
-    plan = plan.fitted(TrainedModel(manifest.description, is_loaded=True))
-    specs = plan.shard_specs(len(manifest.shards))
+    spec = Checkpoint.of(spec, location, manifest, logger.warning).spec
+    specs = spec.shard_specs(len(manifest.shards))
     if found := differences(manifest.description, describe(specs)):
         raise IncompatibleModelError(printable_url(url), found)
     if host is not None:
@@ -83,10 +80,10 @@ def followed_model(
     return FollowedModel(
         name=job.name,
         store=url,
-        features=plan.examples.features,
-        make_model=plan.make_model,
+        features=spec.examples.features,
+        make_model=spec.make_model,
         # Blocks carry the stored model name, which may differ from the job's name.
-        specs=tuple(replace(spec, model=manifest.model) for spec in specs),
+        specs=tuple(replace(shard, model=manifest.model) for shard in specs),
         added=source.added,
     )
 

@@ -13,13 +13,14 @@ from trilith.base.section import as_written
 from trilith.base.units import format_duration
 from trilith.job.opening.access import LAST_PORT, access, host_and_port
 from trilith.job.recipe.defaults import Defaults
-from trilith.job.recipe.examples import heads_of, label_of, unique_events
+from trilith.job.recipe.examples import event_time_of, heads_of, label_of, unique_events
 from trilith.job.recipe.recommender import is_feed
 from trilith.job.recipe.slates import has_ranking_metrics
 from trilith.job.schema.columns import logged_position
 from trilith.job.schema.compatibility import require
 from trilith.job.schema.document import ErrorLocations, url_or_path
 from trilith.job.schema.problems import did_you_mean
+from trilith.model.assembly.event_time import OffsetClock
 from trilith.model.models.recommender import RecommenderModel
 from trilith.ps.store.settings import InitFromSection, StoreSection
 from trilith.worker.stream.replay import ReplaySpec
@@ -29,7 +30,7 @@ if TYPE_CHECKING:
 
     import pyarrow as pa
 
-    from trilith.job.plan import Plan
+    from trilith.job.plan import Deployment
     from trilith.job.schema.job_file import LoadedJob
     from trilith.job.schema.operator_sections import ClusterSection, ResourcesSection
     from trilith.job.schema.train_section import TrainSection
@@ -52,8 +53,9 @@ class ProcessCounts:
     replicas: int | None = None
 
 
-def train_section(job: LoadedJob, errors: ErrorLocations, *, timed: bool) -> TrainSection:
-    """Resolve the train section. `timed` means that events have timestamps. Raises JobFileError."""
+def train_section(job: LoadedJob, errors: ErrorLocations) -> TrainSection:
+    """Resolve the train section. Raises JobFileError."""
+    timed = not isinstance(event_time_of(job, errors), OffsetClock)
     train, loss = job.settings.train, Defaults(job).loss
     heads = tuple((head.name, head.loss.of_numbers) for head in heads_of(job))
     heads = heads or (("", loss.of_numbers),)
@@ -240,36 +242,39 @@ def store_section(
     return replace(section, url=_store_url(folder, section.url))
 
 
-def init_section(
-    job: LoadedJob, errors: ErrorLocations, store: StoreSection | None, url: str | None
-) -> InitFromSection | None:
-    """Return the checkpoint from which a new model is warm-started, or None. Raises JobFileError.
+def init_section(job: LoadedJob, url: str | None = None) -> InitFromSection | None:
+    """Return the checkpoint from which a new model is warm-started, or None.
 
-    store: The job's own checkpoint store.
     url: Overrides init_from. A path is relative to the working directory.
     """
     section = job.settings.init_from
     if url is not None:
-        plan = InitFromSection(url_or_path(url, Path.cwd()))
-    elif section is not None:
-        checkpoint = None if section.checkpoint is None else str(section.checkpoint)
-        plan = replace(
-            section, url=url_or_path(section.url, job.document.folder), checkpoint=checkpoint
-        )
-    else:
+        return InitFromSection(url_or_path(url, Path.cwd()))
+    if section is None:
         return None
+    checkpoint = None if section.checkpoint is None else str(section.checkpoint)
+    return replace(
+        section, url=url_or_path(section.url, job.document.folder), checkpoint=checkpoint
+    )
+
+
+def check_warm_start(
+    init_from: InitFromSection | None, store: StoreSection | None, errors: ErrorLocations
+) -> None:
+    """Raise JobFileError if a job cannot copy the weights of `init_from` into its own store."""
+    if init_from is None:
+        return
     if store is None:
         errors.reject(
             ("init_from",),
             "a warm start needs a store to copy the initial weights into; add store: {url: ...}",
         )
-    if os.path.realpath(plan.url) == os.path.realpath(store.url):
+    if os.path.realpath(init_from.url) == os.path.realpath(store.url):
         errors.reject(
             ("init_from", "store"),
             "init_from is the job's own store, from which it resumes automatically; give the new model "
             "a store of its own, or leave init_from out",
         )
-    return plan
 
 
 def cluster_section(
@@ -293,7 +298,7 @@ def cluster_section(
     )
 
 
-def check_cluster(plan: Plan, errors: ErrorLocations) -> None:
+def check_cluster(plan: Deployment, errors: ErrorLocations) -> None:
     """Raise JobFileError if the job cannot run on a cluster."""
     if plan.store is None:
         errors.reject(

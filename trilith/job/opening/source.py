@@ -41,7 +41,7 @@ from trilith.model.columns.arrow import is_list
 from trilith.model.models.recommender import RecommenderModel
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
+    from collections.abc import Sequence
 
     from trilith.ingest.events_service.served_log import ServedLogSource
     from trilith.ingest.sources.columnar import ColumnarReader
@@ -50,20 +50,9 @@ if TYPE_CHECKING:
     from trilith.ingest.sources.log_source import LogSource
     from trilith.ingest.sources.reader import Reader
     from trilith.ingest.sources.tables.lake_table import LakeTable
-    from trilith.ingest.stream.events import EventChunk, Source
+    from trilith.ingest.stream.events import Source
     from trilith.job.schema.document import ErrorLocations
     from trilith.job.schema.job_file import LoadedJob
-
-
-class NoSource:
-    """An empty data source, for processes that load a job's configuration but read no data."""
-
-    def partitions(self) -> Sequence[str]:
-        return ()
-
-    def read(self, partition: str, begin: int) -> Iterator[EventChunk]:
-        """Raise SourceError, because there is nothing to read."""
-        raise SourceError(partition, begin, "cannot read records: the job's source was not opened")
 
 
 def open_source(

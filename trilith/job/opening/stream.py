@@ -22,7 +22,7 @@ from trilith.ingest.sources.passes import (
 )
 from trilith.ingest.sources.staged import source_of
 from trilith.ingest.stream.events import DEFAULT_CHUNK_ROWS, LiveSource, only_counted, recognise
-from trilith.job.plan import source_columns
+from trilith.job.model_spec import source_columns
 from trilith.job.recipe.delay import waiting_folder
 from trilith.job.recipe.training_mode import batch_sizes
 from trilith.model.assembly.assemble import concatenated

@@ -27,9 +27,9 @@ from trilith.ps.optimizers import BASE_RATE, OPTIMIZERS, AdaGrad, FtrlProximal, 
 from trilith.ps.optimizers.initializers import Initializer
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Sequence
 
-    from trilith.job.plan import TrainedModel
+    from trilith.job.model_spec import TrainedModel
     from trilith.job.schema.job_file import LoadedJob
     from trilith.model.features import FeatureLayout
     from trilith.model.features.statistics import Statistics
@@ -48,6 +48,22 @@ _DECAY = 1e-4
 _FULL_BATCH = 32
 # Stores from before the base rate was tracked. They also have other default optimizers.
 _EARLY_BIAS = Decision[float | None](0.0, "the store does not track the base rate")
+
+
+@dataclass(frozen=True, slots=True)
+class ModelFactory:
+    """Creates a job's model: its core, inside a pipeline of stages if the model predicts labels."""
+
+    options: ModelOptions
+    layout: FeatureLayout
+    heads: Sequence[str]
+    pipeline: PipelineSpec | None = None
+
+    def __call__(self) -> Model:
+        make_core = partial(self.options.build, heads=self.heads)
+        return (
+            make_core(self.layout) if self.pipeline is None else Pipeline(make_core, self.pipeline)
+        )
 
 
 @dataclass(frozen=True, slots=True)
@@ -131,11 +147,10 @@ class Defaults:
 
     def model_maker(
         self, layout: FeatureLayout, statistics: Statistics | None, stages: dict[str, object]
-    ) -> Callable[[], Model]:
-        """Return a picklable factory for the job's model. `stages` has each stage's settings, or None."""
-        make_core = partial(self._model.build, heads=self.loss.heads)
+    ) -> ModelFactory:
+        """Return the factory for the job's model. `stages` has each stage's settings, or None."""
         if not self._model.predicts:
-            return partial(make_core, layout)
+            return ModelFactory(self._model, layout, self.loss.heads)
         options = {name: one for name, one in stages.items() if one is not None}
         if self.recipe.stacking.value:
             required = (
@@ -149,7 +164,7 @@ class Defaults:
         full = min(self.job.settings.train.batch_size or _FULL_BATCH, _FULL_BATCH)
         bias, precision = self.recipe.initial_bias.value, self.precision.value
         spec = PipelineSpec(layout, self.loss, bias, self._shift, options, full, precision)
-        return partial(Pipeline, make_core, spec)
+        return ModelFactory(self._model, layout, self.loss.heads, spec)
 
     def _module_inputs(self, statistics: Statistics) -> frozenset[str]:
         """Return the statistics that a user's module gets without stacking, because its code may name them."""

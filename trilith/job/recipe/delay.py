@@ -6,7 +6,6 @@ from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from trilith.ingest.stream.events import live
 from trilith.job.recipe.examples import event_time_of
 from trilith.job.schema.compatibility import require
 from trilith.model.assembly.event_time import OffsetClock
@@ -18,9 +17,10 @@ from trilith.ps.store.opening import open_location
 from trilith.worker.waiting_folder import WaitingFolder
 
 if TYPE_CHECKING:
-    from trilith.job.plan import Plan
+    from trilith.job.plan import Deployment, JobConfig
     from trilith.job.schema.document import ErrorLocations
     from trilith.job.schema.job_file import LoadedJob
+    from trilith.job.schema.train_section import TrainSection
 
 
 def delay_of(job: LoadedJob, errors: ErrorLocations) -> LabelDelay | None:
@@ -43,28 +43,29 @@ def delay_of(job: LoadedJob, errors: ErrorLocations) -> LabelDelay | None:
     )
 
 
-def with_delay_checked(plan: Plan, job: LoadedJob) -> Plan:
-    """Return the plan for its open source and its store. Raises JobFileError."""
-    train = plan.train
-    if train.delay is None:
-        return plan
-    if live(plan.source) is not None:
-        return replace(plan, train=replace(train, delay=None))
-    if plan.store and not plan.store.url.startswith("memory:") and _folder_of(plan) is None:
-        require(job.document, "object store")
+def with_delay(train: TrainSection, *, is_live: bool) -> TrainSection:
+    """Prepare to replay delayed labels. The labels of a live stream have already waited in the joiner."""
+    if train.delay is None or is_live:
+        return replace(train, delay=None)
     # Weights that are an hour old at the label's arrival may be newer than those that served.
-    metrics = replace(train.metrics, frozen_s=None)
-    return replace(plan, train=replace(train, metrics=metrics, waiting=WaitingFolder()))
+    return replace(train, metrics=replace(train.metrics, frozen_s=None), waiting=WaitingFolder())
 
 
-def waiting_folder(plan: Plan) -> WaitingFolder:
+def check_waiting_folder(plan: JobConfig, job: LoadedJob) -> None:
+    """Raise JobFileError if the job's store cannot hold the examples that wait for labels."""
+    is_durable = plan.store is not None and not plan.store.url.startswith("memory:")
+    if plan.train.delay is not None and is_durable and _folder_of(plan) is None:
+        require(job.document, "object store")
+
+
+def waiting_folder(plan: JobConfig) -> WaitingFolder:
     """Return the folder for the job's waiting examples: in its store, or else a temporary one."""
     folder = _folder_of(plan)
     return WaitingFolder(folder / WAITING) if folder else plan.train.waiting or WaitingFolder()
 
 
-def _folder_of(plan: Plan) -> Path | None:
-    url = "" if plan.store is None else plan.store.url
+def _folder_of(plan: Deployment) -> Path | None:
+    url = plan.store_url
     if not url or ("://" in url and not url.startswith(("file:", "local:"))):
         return None
     location = open_location(url)

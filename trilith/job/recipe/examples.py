@@ -29,7 +29,7 @@ from trilith.worker.stream.event_keys import UniqueEvents
 if TYPE_CHECKING:
     from collections.abc import Collection, Mapping, Sequence
 
-    from trilith.job.plan import TrainedModel
+    from trilith.job.model_spec import TrainedModel
     from trilith.job.recipe.feature_slots import FeatureSlots
     from trilith.job.schema.document import ErrorLocations
     from trilith.job.schema.event_source import UniqueSection

@@ -16,7 +16,6 @@ from trilith.job.model_recipe import VERSION, Decision, ModelRecipe
 from trilith.job.recipe.defaults import Defaults
 from trilith.job.recipe.legacy import legacy_recipe
 from trilith.job.recipe.pairs import with_pairs
-from trilith.job.recipe.slate_roles import first_chunks
 from trilith.job.recipe.slates import decide_slates, slates_of
 from trilith.job.recipe.stacking import decide_stacking
 from trilith.job.recipe.statistics import with_statistics
@@ -56,7 +55,7 @@ def resolve_recipe(
 
 def _encodings(given: RecipeInputs, features: FeatureSpec) -> Decision[dict[str, str] | None]:
     """Return the stored encodings of the binary labels, or for a new model those of its first records."""
-    settings, found, open_new = given.job.settings, dict[str, str](), given.open_new
+    settings, found, data = given.job.settings, dict[str, str](), given.data
     stored = (given.stored and given.stored.labels.value) or {}
     # Reading the first records of a remote stream would delay every start.
     is_cheap = isinstance(settings.source, FilesSource) and not settings.stages
@@ -65,14 +64,14 @@ def _encodings(given: RecipeInputs, features: FeatureSpec) -> Decision[dict[str,
         if label.positive_if or LOSSES[label.loss].of_numbers:
             continue
         # A warm start has its own data. If that shows no encoding, it may use either standard one.
-        if name in stored and (open_new is None or stored[name] not in STANDARD):
+        if name in stored and (not given.is_new or stored[name] not in STANDARD):
             found[name] = stored[name]
-        if open_new is None:
+        if not given.is_new:
             continue
         if joined and joined.value in ("occurred", "ignored") and not settings.stages:
             found[name] = USUAL_ENCODING
-        elif is_cheap and not settings.explode and name not in (settings.computed or ()):
-            chunks = first_chunks(open_new, [name], _CHUNKS_PER_FILE)
+        elif data and is_cheap and not settings.explode and name not in (settings.computed or ()):
+            chunks = data.first_chunks([name], _CHUNKS_PER_FILE, is_unsorted=True)
             with suppress(JobFileError), closing(chunks):  # a feed's label is optional
                 for number, records in enumerate(islice(chunks, _CHUNKS)):
                     rows = InputRows(records, np.empty(0, np.int64), features.missing)

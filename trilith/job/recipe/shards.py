@@ -14,6 +14,7 @@ import numpy as np
 from trilith.job.recipe.examples import named_features
 from trilith.job.recipe.training_mode import batch_size_of
 from trilith.job.schema.compatibility import require
+from trilith.job.schema.document import ErrorLocations
 from trilith.job.schema.features import FidFeatureSection
 from trilith.job.schema.parameters import InitializerSection, TableSection
 from trilith.job.schema.problems import did_you_mean
@@ -33,10 +34,9 @@ from trilith.ps.table.spec import SlotPolicy, TableSpec
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from trilith.job.model_recipe import RecipeInputs
-    from trilith.job.plan import TrainedModel
+    from trilith.job.model_spec import TrainedModel
     from trilith.job.recipe.defaults import Defaults
-    from trilith.job.schema.document import ErrorLocations, KeyPath
+    from trilith.job.schema.document import KeyPath
     from trilith.job.schema.features import Admission
     from trilith.job.schema.job_file import LoadedJob
     from trilith.model.features import FeatureSpec
@@ -54,13 +54,13 @@ _MOST_BATCH_FLOATS = 1 << 32
 
 
 def shard_specs(
-    given: RecipeInputs, defaults: Defaults, features: FeatureSpec, model: Model, shards: int
+    defaults: Defaults, features: FeatureSpec, model: Model, shards: int
 ) -> tuple[ShardSpec, ...]:
     """Return the tables and dense variables that each shard holds. Raises JobFileError.
 
     The ID namespaces of a stored model's removed features stay reserved.
     """
-    job, errors, learned = given.job, given.errors, defaults.learned
+    job, errors, learned = defaults.job, ErrorLocations(defaults.job.document), defaults.learned
     _check_tables(job, features, errors)
     described = describe_features(features)
     reserved: Features = ()
@@ -94,7 +94,7 @@ def shard_specs(
             dense.append(DenseSpec(GAINS, (len(names), 2), Sgd(), parts=(names, None)))
         if job.settings.weight or (learned and HISTOGRAM.name in learned.description.dense):
             dense.append(HISTOGRAM)
-    _check_sizes(batch_size_of(given, defaults.recipe), features, model, dense, errors)
+    _check_sizes(batch_size_of(job, defaults.recipe), features, model, dense, errors)
     fingerprint = f"{job.name}@{_fingerprint(job, features, tables, dense)}"
     with errors.located_at("tables"):
         whole = ShardSpec(

@@ -2,14 +2,10 @@
 
 from __future__ import annotations
 
-from contextlib import closing, suppress
-from itertools import islice
 from typing import TYPE_CHECKING
 
 import numpy as np
 
-from trilith.ingest.errors import SourceError
-from trilith.ingest.stream.events import close_stream
 from trilith.job.model_recipe import SlateRoles
 from trilith.job.recipe.examples import has_clock
 from trilith.job.schema.slates import SlatesSection
@@ -18,12 +14,10 @@ from trilith.model.features.slates import slate_keys
 from trilith.model.fids import MISSING_IDENTITY, column_fids
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Generator, Iterable, Sequence
+    from collections.abc import Iterable, Sequence
 
-    import pyarrow as pa
-
-    from trilith.ingest.stream.events import Source
-    from trilith.job.model_recipe import FirstRecords, RecipeInputs, Slates
+    from trilith.job.data_sample import DataSample
+    from trilith.job.model_recipe import RecipeInputs, Slates
     from trilith.job.schema.job_file import LoadedJob
     from trilith.model.features import FeatureSpec, FidFeature
 
@@ -32,7 +26,7 @@ _DIFFER = 0.05
 
 
 def shown_feature(
-    job: LoadedJob, features: FeatureSpec, page: str | None, first_records: FirstRecords
+    job: LoadedJob, features: FeatureSpec, page: str | None, sample: DataSample | None
 ) -> str | None:
     """Return the name of the item ID feature of a job with slates, or None if it cannot be determined."""
     if (page is None and job.settings.explode is None) or not has_clock(job):
@@ -42,7 +36,7 @@ def shown_feature(
         for one in features.with_fids
         if one.columns and (one.pooling is None or not one.has_many)
     ]
-    roles = _observed_roles(job, features, known, page, first_records)
+    roles = _observed_roles(job, features, known, page, sample)
     return None if roles is None else next(iter(roles.items), None)
 
 
@@ -69,7 +63,7 @@ def _observed_roles(
     features: FeatureSpec,
     known: Sequence[FidFeature],
     page: str | None,
-    first_records: FirstRecords,
+    sample: DataSample | None,
 ) -> SlateRoles | None:
     """Infer which features vary within a slate, from `explode` or the first records. Return None if unknown.
 
@@ -84,7 +78,7 @@ def _observed_roles(
     wanted = [one for one in known if one.columns]
     assert page is not None  # noqa: S101  # slates come from lists or from a column
     columns = tuple(dict.fromkeys([*(name for one in wanted for name in one.columns), page]))
-    records = first_records(columns)
+    records = None if sample is None else sample.first_records(columns)
     if records is None or records.num_rows < 2:
         return _configured_roles(job, known)
     # The records of a slate need not be adjacent.
@@ -124,29 +118,3 @@ def _with_items(items: tuple[str, ...], known: Iterable[FidFeature]) -> SlateRol
 def _columns(feature: FidFeature, features: FeatureSpec) -> set[str]:
     members = (one for one in features.with_fids if one.name in feature.members)
     return {*feature.columns, *(name for one in members for name in one.columns)}
-
-
-def first_records(
-    open_source: Callable[[Sequence[str]], Source], columns: Sequence[str]
-) -> pa.RecordBatch | None:
-    """Return the first records of a source, or None if there are none or they lack a column."""
-    with closing(first_chunks(open_source, columns, 1)) as chunks:
-        return next(chunks, None)
-
-
-def first_chunks(
-    open_source: Callable[[Sequence[str]], Source], columns: Sequence[str], most: int
-) -> Generator[pa.RecordBatch, None, None]:
-    """Yield up to `most` chunks of each partition, until one is unreadable or lacks a column."""
-    with suppress(SourceError):
-        source = open_source(columns)
-        for partition in source.partitions():
-            chunks = source.read(partition, 0)
-            try:
-                for chunk in islice(chunks, most):
-                    if chunk.columns.num_rows:
-                        if not {*columns} <= {*chunk.columns.schema.names}:
-                            return
-                        yield chunk.columns
-            finally:
-                close_stream(chunks)

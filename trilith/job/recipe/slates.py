@@ -44,7 +44,8 @@ def decide_slates(given: RecipeInputs, missing: MissingTexts) -> Decision[Slates
             return kept
     if not is_new or own.value is None or own.value.column is None:
         return own
-    records = given.sample([own.value.column]) if settings.statistics else None
+    sample = given.sample if settings.statistics else None
+    records = None if sample is None else sample.first_records([own.value.column])
     if records is not None and len(records) >= _LEAST_RECORDS:
         keys = slate_keys(records, own.value.keys, missing)
         if is_in_slate(keys).any():

@@ -19,7 +19,7 @@ from trilith.ps.store.migration import migrated
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from trilith.job.plan import TrainedModel
+    from trilith.job.model_spec import TrainedModel
     from trilith.job.schema.job_file import LoadedJob
     from trilith.model.features import FeatureSpec
     from trilith.model.features.enricher import Enricher

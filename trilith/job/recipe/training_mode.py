@@ -22,6 +22,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
     from trilith.job.model_recipe import ModelRecipe, RecipeInputs
+    from trilith.job.schema.job_file import LoadedJob
     from trilith.job.schema.train_section import TrainSection
     from trilith.model.features import FeatureSpec
     from trilith.ps.optimizers import Optimizer
@@ -61,7 +62,7 @@ def training_mode(
     grain = _grain(given, [one.optimizer for one in tables if one.name in features.tables])
     per_example = trains_per_example(grain.value, len(shards), is_local=is_local)
     updates = Decision("per example" if per_example else "per batch", grain.reason, grain.key)
-    growth, first = None, batch_size_of(given, recipe)
+    growth, first = None, batch_size_of(job, recipe)
     if not (settings.train.batch_size or heads_of(job)):
         if settings.model.has_layers:
             is_grouped = recipe.slates.value and features.slate_columns
@@ -109,9 +110,9 @@ def _grain(given: RecipeInputs, optimizers: Sequence[Optimizer]) -> Decision[Gra
     return Decision("example", "the default for this model", "train.grain")
 
 
-def batch_size_of(given: RecipeInputs, recipe: ModelRecipe) -> int:
+def batch_size_of(job: LoadedJob, recipe: ModelRecipe) -> int:
     """Return the batch size at the start of the stream."""
-    settings, defaults = given.job.settings, Defaults(given.job)
+    settings, defaults = job.settings, Defaults(job)
     train, model = settings.train, settings.model
     if train.batch_size:
         return train.batch_size

@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 
     from trilith.base.arrays import F32, I64
     from trilith.base.clock import Clock
-    from trilith.job.plan import Plan
+    from trilith.job.model_spec import ModelSpec
     from trilith.tools.backtest.replay import ReplayedLog
 
 # The number of examples that are read from the log's files at once.
@@ -79,7 +79,7 @@ class WarmStart:
     is_incremental = True
 
     def __init__(
-        self, plan: Plan, log: ReplayedLog, clock: Clock, between_batches: Callable[[], None]
+        self, plan: ModelSpec, log: ReplayedLog, clock: Clock, between_batches: Callable[[], None]
     ) -> None:
         self._plan, self._log, self._clock = plan, log, clock
         self._between_batches = between_batches

@@ -14,7 +14,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
     from trilith.base.arrays import F32, I64, U64
-    from trilith.job.plan import Plan
+    from trilith.job.model_spec import ModelSpec
     from trilith.tools.backtest.replay import ReplayedLog
 
 # LightGBM needs its examples in memory, so it trains on at most this many of the latest.
@@ -53,7 +53,7 @@ class BoostedTrees:
     def __init__(
         self,
         lightgbm: Any,
-        plan: Plan,
+        plan: ModelSpec,
         log: ReplayedLog,
         between_trees: Callable[[], None],
     ) -> None:

@@ -8,14 +8,15 @@ import logging
 import os
 import re
 from dataclasses import dataclass, field, replace
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from trilith.job import load_job
+from trilith.job.data_notes.notes import data_notes
 from trilith.job.errors import JobFileError, JobFileProblem
-from trilith.job.opening.source import NoSource
-from trilith.job.plan import with_options
-from trilith.job.planner import resolve
+from trilith.job.plan import Plan, with_options
+from trilith.job.planner import configure, resolve
 from trilith.job.schema.compatibility import require, setting_warnings
 from trilith.job.schema.document import parse_document, url_or_path
 from trilith.tools.compare.comparison import TrialConfig
@@ -23,7 +24,6 @@ from trilith.tools.compare.comparison import TrialConfig
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
-    from trilith.job.plan import Plan
     from trilith.job.schema.document import KeyPath
     from trilith.job.schema.job_file import LoadedJob
 
@@ -142,10 +142,11 @@ def settings_of(
 def _over_known_source(job: LoadedJob, known: Sequence[Plan]) -> Plan:
     """Build a job's plan, reusing the open source of a `known` plan that has the same examples."""
     if known:
-        plan = resolve(job, source=NoSource())
+        config = configure(job)
         for other in known:
-            if other.examples == plan.examples:
-                return replace(plan, source=other.source)
+            if other.examples == config.examples:
+                notes = partial(data_notes, job, config.examples, workers=config.train.workers)
+                return Plan(**vars(config), source=other.source, data_notes=notes)
     return resolve(job)
 
 

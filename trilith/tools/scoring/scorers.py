@@ -13,7 +13,7 @@ from trilith.serving.predict.inputs import input_fields
 
 if TYPE_CHECKING:
     from trilith.base.arrays import F32, I64
-    from trilith.job.plan import Plan
+    from trilith.job.model_spec import ModelSpec
     from trilith.serving.client import PredictClient
     from trilith.serving.predict.predictor import Predictor
     from trilith.serving.prediction import Prediction
@@ -50,7 +50,7 @@ class StoredScorer:
 class ServedScorer:
     """Scores examples on remote servers, with one request per slate if predictions depend on slates."""
 
-    def __init__(self, client: PredictClient, plan: Plan) -> None:
+    def __init__(self, client: PredictClient, plan: ModelSpec) -> None:
         """Check the served model. Raises WrongModelError if its columns differ, or PredictError."""
         self.last: Prediction | None = None
         self._client = client

@@ -16,7 +16,6 @@ from trilith.base.clock import ManualClock, SystemClock
 from trilith.base.errors import FencedError, StoreUnavailableError
 from trilith.cluster.coordinator import checkpoints
 from trilith.cluster.coordinator.schedule import IntervalTimer
-from trilith.cluster.coordinator.stream_state import state_in
 from trilith.cluster.errors import UnsavedError
 from trilith.cluster.fleet.local.run import LocalRun
 from trilith.ps.store.catalog import CheckpointCatalog
@@ -24,6 +23,7 @@ from trilith.ps.store.lease import acquire_lease
 from trilith.ps.store.lease_record import LeaseHolder
 from trilith.ps.store.opening import open_location
 from trilith.ps.store.writer import StoreWriter
+from trilith.worker.state import state_in
 
 if TYPE_CHECKING:
     from pathlib import Path

@@ -25,7 +25,7 @@ from tests.faults.closed_loop import joined, records, wait_ready
 from tests.faults.cluster.machines import hang, kill, pid_of
 from tests.ports import free_port
 from trilith.cluster.admin.replica_addresses import from_store
-from trilith.cluster.coordinator.stream_state import metrics_of, state_in
+from trilith.cluster.coordinator.stream_state import metrics_of
 from trilith.cluster.errors import ReplacedError
 from trilith.cluster.fleet.ray.launch import running
 from trilith.cluster.fleet.ray.shipping import JobText
@@ -34,6 +34,7 @@ from trilith.job.opening.runtime import ProcessCounts
 from trilith.ps.net.access import DataAccess
 from trilith.ps.store.resume import ResumeSpec
 from trilith.serving.client import PredictClient
+from trilith.worker.state import state_in
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -136,7 +137,7 @@ def test_every_impression_is_learned_once(
                 run.follow(has_learned, look, hold=True)
             assert "events is up again" in said
             assert any(line.startswith("events exited: it was killed") for line in said)
-            assert from_store(job.plan(source=False).store.url)() == (serve,)
+            assert from_store(job.config().store.url)() == (serve,)
             assert any(line.startswith("events is hung") for line in said)
             # This command lasts while one run stops and another starts, which is slow on a busy machine.
             replacing = "serve", file, "--cluster", cluster.address, "--replace", "--plain"
@@ -158,7 +159,7 @@ def test_every_impression_is_learned_once(
     examples = [(one["request_id"], one["item"]) for one in records(file, "examples")]
     assert Counter(examples) == Counter(list(joined(file)))
     # Of the folder itself; the workers read it through the service, under the same names.
-    plan, manifest = job.plan(source=True), newest(tmp_path)
+    plan, manifest = job.plan(), newest(tmp_path)
     assert sorted(manifest.positions) == sorted(plan.source.partitions())
     assert [position > 0 for position in manifest.positions.values()] == [True, True]
     assert counts(tmp_path, plan, manifest) == Occurrences(plan).up_to(manifest.positions)

@@ -61,4 +61,4 @@ def test_each_event_is_learned_once_in_history_or_live(cluster: Cluster, tmp_pat
     assert (outcome.progress.examples, outcome.progress.repeated) == (RECORDS, RECORDS // 3)
     manifest = newest(again)
     assert stage_at(manifest.positions) == "live"
-    assert counts(again, text.plan(source=False), manifest) == counts(once, plain, newest(once))
+    assert counts(again, text.config(), manifest) == counts(once, plain, newest(once))

@@ -390,7 +390,7 @@ def counts(store: str, job: JobText) -> dict[int, float]:
     manifest = CheckpointCatalog(location).newest_intact()
     assert manifest is not None
     found: dict[int, float] = {}
-    specs = job.plan(source=False).shard_specs(len(manifest.shards))
+    specs = job.config().shard_specs(len(manifest.shards))
     for shard in restore_shards(location, manifest, specs):
         for spec in shard.spec.tables:
             rows = shard.table(spec.name).export()
@@ -511,7 +511,7 @@ def test_the_coordinator_starts_on_another_machine_if_this_one_is_full(
     job = small(
         tmp_path, ProcessCounts(), cluster={"resources": {"coordinator": {"memory": memory}}}
     )
-    plan = job.plan(source=False).cluster
+    plan = job.config().cluster
     with connected(cluster.address):
         import ray
 

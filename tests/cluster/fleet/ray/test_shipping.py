@@ -35,16 +35,16 @@ def shipped(folder: Path, *, spread: ProcessCounts | None = None, **changes: Any
 def test_the_plan_is_the_same_elsewhere(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("WHERE", "there")
     job = shipped(tmp_path, spread=ProcessCounts(shards=3))
-    here = job.plan(source=False)
+    here = job.config()
     monkeypatch.delenv("WHERE")
     monkeypatch.chdir("/")
-    there = pickle.loads(pickle.dumps(job)).plan(source=False)  # noqa: S301
+    there = pickle.loads(pickle.dumps(job)).config()  # noqa: S301
     assert there.store == here.store
     assert there.store is not None
     assert there.store.url == str(tmp_path / "there")
     assert there.shards == here.shards
-    assert there.source.partitions() == ()
-    assert len(job.plan(source=True).source.partitions()) > 0
+    assert not hasattr(there, "source")
+    assert len(job.plan().source.partitions()) > 0
 
 
 def test_a_store_that_is_given_is_found_from_anywhere(
@@ -53,7 +53,7 @@ def test_a_store_that_is_given_is_found_from_anywhere(
     monkeypatch.chdir(tmp_path)
     job = shipped(tmp_path, store="other")
     monkeypatch.chdir("/")
-    store = job.plan(source=False).store
+    store = job.config().store
     assert store is not None
     assert store.url == str(tmp_path / "other")
 
@@ -71,7 +71,7 @@ def test_replicas_are_those_asked_for(
         serve=serve,
         cluster={} if section is None else {"replicas": section},
     )
-    plan = job.plan(source=False)
+    plan = job.config()
     assert plan.cluster.replicas == replicas
     assert len(plan.serve.servers) == replicas
 

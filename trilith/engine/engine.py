@@ -4,30 +4,27 @@ from __future__ import annotations
 
 import shutil
 from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING
+from functools import cached_property
+from typing import TYPE_CHECKING, Self
 
-import numpy as np
 import xxhash
 
-from trilith.api.inline.original_ids import OriginalIds
-from trilith.api.inline.past_tables import PastTables
 from trilith.base.metrics import summed
-from trilith.cluster.fleet.job_processes import worker_settings
+from trilith.engine.original_ids import OriginalIds
+from trilith.engine.past_tables import PastTables
+from trilith.engine.worker_settings import worker_settings
 from trilith.ingest.sources.parts import resume
 from trilith.ingest.sources.passes import pass_of, positions_in_all_passes
 from trilith.ingest.stream.events import recognise
 from trilith.job.model_recipe import recipe_facts
-from trilith.job.opening.source import NoSource
+from trilith.job.model_spec import ModelSpec
 from trilith.job.opening.stream import open_stream
+from trilith.job.plan import Plan
 from trilith.job.training_setup import training_setup
 from trilith.ps.client import RoutingClient
 from trilith.ps.shard.shard import Shard
 from trilith.ps.status import TableStats
-from trilith.serving.predict.predictor import Predictor
-from trilith.serving.replica.evidence import evidence_of
-from trilith.serving.replica.freshness import ModelVersion, ShardVersion
-from trilith.serving.replica.served_blocks import replica_of
-from trilith.serving.replica.weights import ModelWeights
+from trilith.ps.stream import oldest, stage_of
 from trilith.worker.assigned_stream import AssignedStream
 from trilith.worker.batch_loop import BatchLoop
 from trilith.worker.frozen_model import FrozenModel
@@ -39,14 +36,13 @@ from trilith.worker.quarantine import Quarantine
 from trilith.worker.stages import Stages
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Mapping, Sequence
+    from collections.abc import Callable, Iterable, Sequence
     from typing import Any
 
-    from trilith.base.arrays import U64
     from trilith.base.clock import Clock
     from trilith.ingest.stream.events import Source
-    from trilith.job.plan import Plan
     from trilith.ps.block.block import Block
+    from trilith.serving.predict.predictor import Predictor
     from trilith.worker.batch_loop import Passes
     from trilith.worker.ledger import Ledger
     from trilith.worker.state import WorkerState
@@ -56,17 +52,16 @@ if TYPE_CHECKING:
 _KEPT_RECORDS = 1 << 18
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class _Reading:
-    """A source to train on. See InlineEngine.train()."""
+    """One call of Engine.train()."""
 
-    source: Source
-    passes: int
-    between_batches: Callable[[], None] = lambda: None
-    checks_first: bool = False
+    plan: Plan
+    between_batches: Callable[[], None]
+    checks_first: bool
 
 
-class InlineEngine:
+class Engine:
     """The shards, metrics and predictor of one model. Not thread-safe.
 
     shards: Restored shards, or None for a new model. state: The metrics that were saved with them.
@@ -74,27 +69,27 @@ class InlineEngine:
 
     def __init__(
         self,
-        plan: Plan,
+        spec: ModelSpec,
         clock: Clock,
         shards: Sequence[Shard] | None = None,
         state: WorkerState | None = None,
     ) -> None:
+        spec = ModelSpec.of(spec)  # a plan would keep its data alive
         if state is not None:
             # The item feature of the popularity baseline was inferred from the first records.
             shown = state.metrics.get("spec", {}).get("shown")
-            metrics = replace(plan.train.metrics, shown=shown)
-            plan = replace(plan, train=replace(plan.train, metrics=metrics))
-        self.plan, self.clock = plan, clock
-        self.shards = shards or [Shard(spec) for spec in plan.shards]
+            metrics = replace(spec.train.metrics, shown=shown)
+            spec = replace(spec, train=replace(spec.train, metrics=metrics))
+        self.spec, self.clock = spec, clock
+        self.shards = shards or [Shard(shard) for shard in spec.shards]
         self.client = RoutingClient(self.shards)
-        self.ids = OriginalIds(plan.examples.features, self.client)
+        self.ids = OriginalIds(spec.examples.features, self.client)
         self.tables = PastTables(self.shards)
         # For each store, the record count of the checkpoint that this engine last loaded or saved.
         self.stored: dict[str, int] = {}
-        features, settings = plan.examples.features, worker_settings(plan, 0, 1, staleness=0)
-        self._waiting = settings.waiting if plan.store is None else None
+        features, settings = spec.examples.features, worker_settings(spec)
         self._loop = BatchLoop(
-            plan.make_model(), features.layout, self._open, settings, Stages(clock)
+            spec.make_model(), features.layout, self._open, settings, Stages(clock)
         )
         self.learners = self._loop.learners
         frozen_s, share = settings.metrics.frozen_s, settings.metrics.frozen_share
@@ -108,19 +103,31 @@ class InlineEngine:
             on_batch=lambda records, *_: self.ids.add(records.columns),
             frozen=None
             if frozen_s is None
-            else FrozenModel(frozen_s, plan.make_model(), features.layout, share),
+            else FrozenModel(frozen_s, spec.make_model(), features.layout, share),
         )
-        self.predictor = Predictor(
-            features,
-            plan.make_model,
-            replica_of(plan.shards, clock),
-            clock,
-            name=plan.name,
-            weights=_ShardWeights(self.shards, self.client),
-        )
-        self._reading = _Reading(NoSource(), 1)
-        # Do not keep the first data set alive.
-        self.plan = replace(plan, source=NoSource(), fit_model=None, make_shards=None)
+        self._reading: _Reading | None = None
+
+    @classmethod
+    def adopt(
+        cls, spec: ModelSpec, clock: Clock, shards: Sequence[Shard], state: WorkerState | None
+    ) -> Self:
+        """Return an engine for restored shards, without the workers' fencing tokens and the stages of their job."""
+        positions = {
+            name if stage_of(name) is None else name.replace("@", "-", 1): offset
+            for name, offset in oldest(shard.positions() for shard in shards).items()
+        }
+        for shard in shards:
+            shard.adopt(replace(shard.current_header(), positions=positions, owners={}))
+        return cls(spec, clock, shards, state)
+
+    @cached_property
+    def predictor(self) -> Predictor:
+        """A predictor that reads the shards directly, so that it is never stale."""
+        from trilith.engine.shard_weights import ShardWeightSource
+        from trilith.serving.replica.served_blocks import replica_of
+
+        weights = ShardWeightSource(self.shards, self.client)
+        return self.spec.predictor(replica_of(self.spec.shards, self.clock), self.clock, weights)
 
     @property
     def ledger(self) -> Ledger:
@@ -149,7 +156,9 @@ class InlineEngine:
         resume(source, positions_in_all_passes(at, passes), self.event_ts_us)
         recognise(source, [name for name in at if not pass_of(name)])
         stream.assignment = Assignment(0, tuple(source.partitions()), {})
-        self._reading = _Reading(source, passes, between_batches, checks_first)
+        train = replace(self.spec.train, passes=passes)
+        plan = Plan(**vars(replace(self.spec, train=train)), source=source)
+        self._reading = _Reading(plan, between_batches, checks_first)
         self.ledger.forget_unusable()
 
         def after_batch() -> None:
@@ -159,11 +168,11 @@ class InlineEngine:
 
         try:
             self._loop.learn(stream, stream.take_up(self.shards, []), after_batch)
-            if self._waiting is not None:
+            if train.waiting is not None:
                 for name in source.partitions():  # all their labels have arrived
-                    shutil.rmtree(self._waiting.of(name), ignore_errors=True)
+                    shutil.rmtree(train.waiting.of(name), ignore_errors=True)
         finally:
-            self._reading = _Reading(NoSource(), 1)
+            self._reading = None
             self.ledger.validating = True
             self.ledger.forget_partitions(self.tables.close())
             self.forget_changes()
@@ -184,14 +193,14 @@ class InlineEngine:
 
     def progress(self) -> RunProgress:
         """Return the model's counts and metrics, as at the end of a job's run."""
-        ledger, plan = self.ledger, self.plan
+        ledger, spec = self.ledger, self.spec
         total = ledger.metrics.totals()
         names = [table.name for table in self.shards[0].spec.tables if not table.is_state]
         stats = (shard.table(name).stats() for shard in self.shards for name in names)
         tables = summed(TableStats, stats)
         return RunProgress(
             examples=ledger.examples,
-            recipe=recipe_facts(plan.recipe, plan.mode),
+            recipe=recipe_facts(spec.recipe, spec.mode),
             event_ts_us=self.event_ts_us,
             auc=total.auc,
             log_loss=total.log_loss,
@@ -205,53 +214,30 @@ class InlineEngine:
             quarantined=ledger.quarantine.reasons,
             state="finished",
             underperformance=underperformance(
-                ledger.metrics, WorkerSkew(), training_setup(plan, in_one_process=True)
+                ledger.metrics, WorkerSkew(), training_setup(spec, in_one_process=True)
             ),
         )
 
     def _open(self, *arguments: Any) -> Passes:
         reading = self._reading
-        train = replace(self.plan.train, passes=reading.passes)
-        plan = replace(self.plan, source=reading.source, train=train)
-        for number, batches in open_stream(plan, self.clock, *arguments):
+        assert reading is not None  # noqa: S101  # only train() runs the loop
+        for number, batches in open_stream(reading.plan, self.clock, *arguments):
             if reading.checks_first and not number:
-                self._reading = replace(
-                    reading, checks_first=False
-                )  # early stopping opens it again
-                kept = self._checked(batches)
-                again = open_stream(plan, self.clock, *arguments)
+                reading.checks_first = False  # early stopping opens the stream again
+                kept = self._checked(batches, reading.between_batches)
+                again = open_stream(reading.plan, self.clock, *arguments)
                 batches = next(again)[1] if kept is None else iter(kept)
             yield number, batches
 
-    def _checked(self, batches: Iterable[Prepared]) -> list[Prepared] | None:
+    def _checked(
+        self, batches: Iterable[Prepared], between_batches: Callable[[], None]
+    ) -> list[Prepared] | None:
         """Return all batches, or None if they are too large to keep. Raises an error if the data is unusable."""
         kept, records = [], 0
         for one in self.ledger.checked(batches):
-            self._reading.between_batches()
+            between_batches()
             kept.append(one)
             records += max(one.batch.size, one.records.end - one.records.begin)
             if records > _KEPT_RECORDS:
                 kept.clear()
         return kept if records <= _KEPT_RECORDS else None
-
-
-class _ShardWeights:
-    """A predictor's source of weights that reads the shards directly, so that it is never stale."""
-
-    def __init__(self, shards: Sequence[Shard], client: RoutingClient) -> None:
-        self._first, self._client = shards[0], client
-        self._shards = shards
-        self._uncertain = {evidence_of(one.name): one.name for one in shards[0].spec.tables}
-
-    def read(self, fids: Mapping[str, U64]) -> ModelWeights:
-        stored = {name: one for name, one in fids.items() if name not in self._uncertain}
-        pulled = self._client.begin_pull(stored, dense=True).result()
-        rows = dict(pulled.rows)
-        for name in fids.keys() - stored.keys():
-            each = [one.table(self._uncertain[name]).evidence(fids[name]) for one in self._shards]
-            rows[name] = np.sum(each, axis=0)[:, None]  # only one shard has each row
-        shard = ShardVersion(0, 0, 0, self._first.trained.event_ts_us, 0)
-        return ModelWeights(rows, pulled.dense, {}, ModelVersion("", (shard,)))
-
-    def when_ready(self, callback: Callable[[], None]) -> None:
-        callback()

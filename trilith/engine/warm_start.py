@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 
 from trilith.base.errors import CorruptFileError, FileMissingError, NoCheckpointError
 from trilith.base.redaction import printable_url
-from trilith.job.plan import TrainedModel
+from trilith.job.model_spec import AnySpec, TrainedModel
 from trilith.ps.store.catalog import CheckpointCatalog
 from trilith.ps.store.description import describe
 from trilith.ps.store.opening import open_location
@@ -18,8 +18,8 @@ from trilith.ps.store.transfer import TransferFilter, transfer_differences
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection
 
-    from trilith.job.plan import Plan
     from trilith.ps.block.block import Cursor
+    from trilith.ps.shard.spec import ShardSpec
     from trilith.ps.store.location import Location
     from trilith.ps.store.manifest import Manifest
     from trilith.ps.store.settings import InitFromSection
@@ -29,19 +29,23 @@ if TYPE_CHECKING:
 class WarmStart:
     """A description of how a new model is initialized from another model's checkpoint, `manifest`.
 
-    plan: The job's configuration, with its features assigned to the other model's ID namespaces (slots).
+    url: The other model's store. shards: The specs of the new model's shards.
     reset: The names of the parts that are not copied. reported: Log lines that describe what is copied.
     """
 
-    plan: Plan
+    url: str
+    shards: tuple[ShardSpec, ...]
     manifest: Manifest
     reset: frozenset[str]
     reported: tuple[str, ...]
 
 
-def plan_warm_start(plan: Plan, wanted: InitFromSection, reset: Collection[str]) -> WarmStart:
+def plan_warm_start(
+    spec: AnySpec, wanted: InitFromSection, reset: Collection[str]
+) -> tuple[AnySpec, WarmStart]:
     """Plan a warm start without reading any weights. The names in `reset` are never copied.
 
+    Also returns the spec with its features assigned to the other model's ID namespaces (slots).
     Raises NoCheckpointError, SpecError, StoreUnavailableError, ForeignFileError, JobFileError.
     """
     location = open_location(wanted.url)
@@ -58,28 +62,29 @@ def plan_warm_start(plan: Plan, wanted: InitFromSection, reset: Collection[str])
     stored, dropped = manifest.description, frozenset(reset)
     while True:
         # Dropping a feature frees its slot and changes the variables that read it, so repeat.
-        fitted = plan.fitted(TrainedModel(stored, tuple(dropped), is_other=True))
+        fitted = spec.fitted(TrainedModel(stored, tuple(dropped), is_other=True))
         found = transfer_differences(stored, describe(fitted.shards), dropped)
         if not found.reset:
             break
         dropped |= found.reset
     named = transfer_differences(stored, describe(fitted.shards), frozenset(reset))
     reported = (f"starting from checkpoint {manifest.at.epoch} of {where}", *named.reported())
-    return WarmStart(fitted, manifest, dropped, reported)
+    return fitted, WarmStart(wanted.url, fitted.shards, manifest, dropped, reported)
 
 
 def write_start(
-    start: WarmStart, location: Location, at: Cursor, notify: Callable[[str], None]
+    start: WarmStart,
+    location: Location,
+    at: Cursor,
+    notify: Callable[[str], None],
+    memory_bytes: int,
 ) -> Manifest:
     """Write a warm start's weights to the job's store as full snapshots. Return their uncommitted manifest.
 
     `at` is an unused model version with the caller's fencing token. See ps.store.reshard for memory use.
     Raises SpecError or StoreError.
     """
-    plan, other = start.plan, start.manifest
-    assert plan.init_from is not None and plan.store is not None  # noqa: S101, PT018  # else there is no start
-    source = open_location(plan.init_from.url)
-    specs = plan.shards
+    source, other, specs = open_location(start.url), start.manifest, start.shards
     progress = ThrottledProgress("copying the source model", notify)
     transfer = TransferFilter(other, specs, start.reset)
     # The positions belong to the other model's stream, so its shards need not be aligned.
@@ -92,7 +97,7 @@ def write_start(
                 manifest,
                 len(specs),
                 at,
-                memory_bytes=plan.store.compact_after.memory_bytes,
+                memory_bytes=memory_bytes,
                 reset_filter=transfer,
                 source=source,
                 on_progress=progress.record,

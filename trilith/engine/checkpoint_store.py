@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 
 from trilith.base.errors import NoCheckpointError, StoreError, StoreUnavailableError
 from trilith.base.redaction import printable_url
-from trilith.cluster.coordinator.warm_start import write_start
+from trilith.engine.warm_start import write_start
 from trilith.ps.block.block import Cursor
 from trilith.ps.status import StoreStatus
 from trilith.ps.store.catalog import CheckpointCatalog
@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
 
     from trilith.base.clock import Clock
-    from trilith.cluster.coordinator.warm_start import WarmStart
+    from trilith.engine.warm_start import WarmStart
     from trilith.ps.shard.spec import ShardSpec
     from trilith.ps.store.manifest import Manifest, ShardChain
     from trilith.ps.store.retention import PrunePlan
@@ -129,7 +129,8 @@ class CheckpointStore:
     def write_start(self, start: WarmStart) -> Manifest:
         """Write a warm start's base snapshots without committing them. Raises SpecError, StoreError."""
         at = Cursor(self._catalog.newest_cursor().epoch + 1, self.generation)
-        return write_start(start, self.location, at, self._notify)
+        memory_bytes = self._plan.compact_after.memory_bytes
+        return write_start(start, self.location, at, self._notify, memory_bytes)
 
     def begin(
         self,

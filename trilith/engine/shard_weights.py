@@ -1,0 +1,40 @@
+"""A predictor's source of weights that reads local shards."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+import numpy as np
+
+from trilith.serving.replica.evidence import evidence_of
+from trilith.serving.replica.freshness import ModelVersion, ShardVersion
+from trilith.serving.replica.weights import ModelWeights
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Mapping, Sequence
+
+    from trilith.base.arrays import U64
+    from trilith.ps.client import RoutingClient
+    from trilith.ps.shard.shard import Shard
+
+
+class ShardWeightSource:
+    """Pulls the current rows and dense variables for each prediction."""
+
+    def __init__(self, shards: Sequence[Shard], client: RoutingClient) -> None:
+        self._first, self._client = shards[0], client
+        self._shards = shards
+        self._uncertain = {evidence_of(one.name): one.name for one in shards[0].spec.tables}
+
+    def read(self, fids: Mapping[str, U64]) -> ModelWeights:
+        stored = {name: one for name, one in fids.items() if name not in self._uncertain}
+        pulled = self._client.begin_pull(stored, dense=True).result()
+        rows = dict(pulled.rows)
+        for name in fids.keys() - stored.keys():
+            each = [one.table(self._uncertain[name]).evidence(fids[name]) for one in self._shards]
+            rows[name] = np.sum(each, axis=0)[:, None]  # only one shard has each row
+        shard = ShardVersion(0, 0, 0, self._first.trained.event_ts_us, 0)
+        return ModelWeights(rows, pulled.dense, {}, ModelVersion("", (shard,)))
+
+    def when_ready(self, callback: Callable[[], None]) -> None:
+        callback()

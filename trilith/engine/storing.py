@@ -1,0 +1,144 @@
+"""Move an engine's model to and from a checkpoint store."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable, Collection, Iterator
+from contextlib import contextmanager
+from dataclasses import replace
+from tempfile import TemporaryDirectory
+from typing import TYPE_CHECKING
+
+from trilith.base.units import Routine
+from trilith.engine.checkpoint_store import CheckpointStore
+from trilith.engine.engine import Engine
+from trilith.engine.warm_start import plan_warm_start, write_start
+from trilith.ps.block.block import Cursor
+from trilith.ps.store.block_file import write_block
+from trilith.ps.store.catalog import CheckpointCatalog
+from trilith.ps.store.manifest import Manifest, ShardChain
+from trilith.ps.store.opening import open_location
+from trilith.ps.store.resume import Restorer
+from trilith.ps.store.retention import prune
+from trilith.ps.store.retired import with_retired
+from trilith.ps.store.settings import CompactSection, InitFromSection, KeepSection, StoreSection
+from trilith.ps.store.snapshots import create_snapshot
+from trilith.ps.store.writer import WrittenEpoch
+from trilith.worker.state import state_in
+
+if TYPE_CHECKING:
+    from trilith.base.clock import Clock
+    from trilith.job.model_spec import ModelSpec
+    from trilith.job.opening.checkpoint import Checkpoint
+    from trilith.ps.store.definition import Definition
+    from trilith.ps.store.location import Location
+
+Notify = Callable[[str], None]
+
+
+def restore_engine(checkpoint: Checkpoint, clock: Clock) -> Engine:
+    """Return an engine with a checkpoint's model. Raises IncompatibleModelError or StoreError."""
+    location, manifest, as_stored = (
+        checkpoint.location,
+        checkpoint.manifest,
+        checkpoint.shard_specs(),
+    )
+    spec = checkpoint.spec if manifest.aligned else replace(checkpoint.spec, shards=as_stored)
+    shards = _restorer(location, checkpoint.notify).restore(manifest, spec.shards)
+    for shard in shards:  # the model may be saved to another store
+        positions = with_retired(location, shard.positions())
+        shard.adopt(replace(shard.current_header(), positions=positions))
+    engine = Engine.adopt(spec, clock, shards, state_in(manifest))
+    engine.stored[os.path.realpath(location.url)] = _records(manifest)
+    return engine
+
+
+def warm_start_engine(
+    spec: ModelSpec, init_from: InitFromSection, clock: Clock, notify: Notify
+) -> Engine:
+    """Return an engine with a new model that starts from the compatible weights of another one."""
+    spec, start = plan_warm_start(spec, init_from, ())
+    for line in start.reported[1:]:
+        notify(line)
+    with TemporaryDirectory(prefix="trilith-") as folder:
+        location, memory_bytes = open_location(folder), CompactSection().memory_bytes
+        manifest = write_start(start, location, Cursor(1, 1), lambda _: None, memory_bytes)
+        shards = _restorer(location, notify).restore(manifest, spec.shards)
+    return Engine.adopt(spec.with_pinned_encoders(), clock, shards, None)
+
+
+@contextmanager
+def to_store(
+    engine: Engine, url: str, definition: Definition, notify: Notify, *, overwrite: bool
+) -> Iterator[str | None]:
+    """Write the model as a store's newest checkpoint, and delete earlier saves after the `with` block.
+
+    Yields the name of a new snapshot if the store had training that the model lacks, and otherwise None.
+    overwrite: Create no snapshot, and delete a job's checkpoints too.
+    Raises StoreInUseError if a job is running on the store, or another StoreError.
+    """
+    spec, clock, snapshot = engine.spec, engine.clock, None
+    section = StoreSection(url, keep=KeepSection(checkpoints=None))
+    store = CheckpointStore(spec.name, section, clock=clock, notify=notify, successor=False)
+    try:
+        location = open_location(url)
+        catalog = CheckpointCatalog(location)
+        at, found = Cursor(catalog.newest_cursor().epoch + 1, store.generation), catalog.survey()
+        saves = {one.at: _records(one) for one in found.manifests.values() if _is_save(one)}
+        if not overwrite and found.newest and _is_ahead(found.newest, engine, url, saves.values()):
+            snapshot = f"replaced-{found.newest.at.epoch}"
+            create_snapshot(catalog, snapshot, found.newest.at, now_us=clock.now_us())
+        store.begin(spec.shards, [ShardChain(one.shard, None, ()) for one in spec.shards], None)
+        headers, n_bytes = {}, 0
+        rows = dict.fromkeys((table.name for table in spec.shards[0].tables), 0)
+        for shard in engine.shards:
+            # Write the whole shard as one block of changes to an empty shard.
+            block = replace(
+                engine.export(shard, clock.now_us()),
+                base=False,
+                epoch=at.epoch,
+                generation=at.generation,
+                after=Cursor(0, 0),
+            )
+            n_bytes += write_block(location, block)
+            headers[block.shard] = replace(block, tables={})
+            rows = {name: count + len(block.tables[name].fids) for name, count in rows.items()}
+        worker = engine.ledger.state().encode()
+        written = store.commit(WrittenEpoch(headers, n_bytes, at.epoch, worker, rows=rows))
+        store.keep_definition(definition)
+        engine.stored[os.path.realpath(url)] = _records(written)
+        yield snapshot
+        kept = () if overwrite else found.manifests.keys() - saves.keys()
+        with store.maintenance_held():
+            prune(catalog, KeepSection(checkpoints=1), now_us=clock.now_us(), pinned=kept)
+    finally:
+        store.close()
+
+
+def _records(manifest: Manifest) -> int:
+    return sum(manifest.positions.values())
+
+
+def _is_save(manifest: Manifest) -> bool:
+    """Return whether to_store() wrote this checkpoint. A job's checkpoint has more blocks or a base snapshot."""
+    return all(one.base is None and len(one.blocks) == 1 for one in manifest.shards)
+
+
+def _is_ahead(newest: Manifest, engine: Engine, url: str, saves: Collection[int]) -> bool:
+    """Return whether a checkpoint has training that the engine lacks, unless it is a save of an unrelated model."""
+    if (known := engine.stored.get(os.path.realpath(url))) is not None:
+        return known != _records(newest)
+    own = engine.tables.positions_of(engine.shards[0])
+    stored = with_retired(open_location(url), newest.positions)
+    has_more = any(offset > own.get(name, 0) for name, offset in stored.items())
+    is_related = any(own.get(name) for name in stored)
+    return has_more and (is_related or _records(newest) not in saves)
+
+
+def _restorer(location: Location, notify: Notify) -> Restorer:
+    def unless_routine(message: str) -> None:
+        if not isinstance(message, Routine):
+            notify(message)
+
+    memory_bytes = CompactSection().memory_bytes
+    return Restorer(location, CheckpointCatalog(location), unless_routine, memory_bytes)

@@ -1,0 +1,62 @@
+"""The settings with which a worker trains a ModelSpec."""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import TYPE_CHECKING
+
+from trilith.base.clock import SystemClock
+from trilith.model.recommender.events import EventWeights
+from trilith.model.recommender.exposure import Exposure
+from trilith.model.recommender.retrieval_logs import retrieval_logs
+from trilith.worker.learner_factory import WorkerSettings
+from trilith.worker.stream.batching import batches_at_once
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from trilith.job.model_spec import ModelSpec
+    from trilith.serving.recommend.in_training import TrainingRecommender
+
+
+def worker_settings(spec: ModelSpec) -> WorkerSettings:
+    """Return the settings of a single worker on a finite stream."""
+    train = spec.train
+    can_stop = train.early_stopping and train.passes > 1 and train.predicts
+    # The number of prefetched batches is fixed, so it must also suit them after they have grown.
+    at_once = batches_at_once(max(train.batch_size, train.full_batch_size // 4))
+    return WorkerSettings(
+        metrics=train.metrics,
+        quarantine=train.quarantine,
+        grain=train.grain or "batch",
+        prefetch_batches=train.prefetch_batches * at_once,
+        passes=train.passes,
+        stops_early=can_stop and train.delay is None,
+        max_unusable=train.max_unusable,
+        lateness_us=None if train.lateness_s is None else round(train.lateness_s * 1e6),
+        learns_once=train.unique is not None,
+        enrichers=spec.examples.features.enrichers,
+        logs=retrieval_logs(spec.examples.features),
+        item=spec.examples.features.recommended or "",
+        exposure=Exposure.of(spec.examples.features),
+        compensates=train.compensates,
+        batch_size=train.batch_size,
+        shrinks_batches=train.active_workers == "all",
+        max_drift_s=train.max_drift_s,
+        max_wait_s=train.max_wait_s,
+        make_recommender=_make_recommender(spec),
+        waiting=train.waiting,
+        shards=spec.shards,
+    )
+
+
+def _make_recommender(spec: ModelSpec) -> Callable[[], TrainingRecommender] | None:
+    """Return what computes the top-k metrics of a model that predicts labels, if the job recommends."""
+    settings, features = spec.recommend, spec.examples.features
+    if settings is None or isinstance(spec.examples.label, EventWeights):
+        return None
+    from trilith.serving.recommend.in_training import TrainingRecommender
+
+    return partial(
+        TrainingRecommender, features, spec.make_model, spec.shards, settings, SystemClock()
+    )

@@ -1,0 +1,45 @@
+"""The first records of a job's data, which are all the data that the recipe may read."""
+
+from __future__ import annotations
+
+from contextlib import closing, suppress
+from dataclasses import dataclass
+from itertools import islice
+from typing import TYPE_CHECKING
+
+from trilith.ingest.errors import SourceError
+from trilith.ingest.stream.events import Source, close_stream
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Generator, Sequence
+
+    import pyarrow as pa
+
+
+@dataclass(frozen=True, slots=True)
+class DataSample:
+    """A reader of first records. `open_source` takes the columns, and whether to leave files unsorted."""
+
+    open_source: Callable[[Sequence[str], bool], Source]
+
+    def first_records(self, columns: Sequence[str]) -> pa.RecordBatch | None:
+        """Return the stream's first records, or None if there are none or they lack a column."""
+        with closing(self.first_chunks(columns, 1)) as chunks:
+            return next(chunks, None)
+
+    def first_chunks(
+        self, columns: Sequence[str], most: int, *, is_unsorted: bool = False
+    ) -> Generator[pa.RecordBatch, None, None]:
+        """Yield up to `most` chunks of each partition, until one is unreadable or lacks a column."""
+        with suppress(SourceError):
+            source = self.open_source(columns, is_unsorted)
+            for partition in source.partitions():
+                chunks = source.read(partition, 0)
+                try:
+                    for chunk in islice(chunks, most):
+                        if chunk.columns.num_rows:
+                            if not {*columns} <= {*chunk.columns.schema.names}:
+                                return
+                            yield chunk.columns
+                finally:
+                    close_stream(chunks)

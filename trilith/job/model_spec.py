@@ -1,0 +1,147 @@
+"""A model as a value: everything that is needed to train it or predict with it, wherever it runs."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field, fields, replace
+from typing import TYPE_CHECKING, Protocol, Self, TypeVar
+
+from trilith.job.model_recipe import ModelRecipe, TrainingMode
+from trilith.model.features.vector import EncodedText
+from trilith.ps.shard.buckets import specs_by_shard
+from trilith.ps.store.description import ModelDescription, describe
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Sequence
+
+    from trilith.base.clock import Clock
+    from trilith.job.data_sample import DataSample
+    from trilith.job.schema.train_section import TrainSection
+    from trilith.model.assembly.assemble import ExampleSpec
+    from trilith.model.model import Model
+    from trilith.ps.shard.spec import ShardSpec
+    from trilith.ps.store.definition import Definition
+    from trilith.serving.config import RecommendSettings
+    from trilith.serving.predict.predictor import Predictor
+    from trilith.serving.replica.replica import Replica
+    from trilith.serving.replica.weights import WeightSource
+
+
+@dataclass(frozen=True, slots=True)
+class TrainedModel:
+    """The description of a model in a checkpoint store, and the names of the weights to reset on resume.
+
+    is_loaded: Whether the model is used as it was trained, as by `trilith score`, rather than resumed by its job.
+    is_other: Whether it is another job's model, from which this job starts (init_from).
+    """
+
+    description: ModelDescription
+    reset: tuple[str, ...] = ()
+    is_loaded: bool = False
+    is_other: bool = False
+
+
+class SpecBuilder(Protocol):
+    """The job settings from which a spec was built (job.spec_builder)."""
+
+    def build(self, learned: TrainedModel | None, sample: DataSample | None) -> ModelSpec:
+        """Return the spec of a new model, or the spec that suits a stored one. Raises JobFileError."""
+        ...
+
+
+@dataclass(frozen=True, kw_only=True)
+class ModelSpec:
+    """A model's features, labels, recipe and tables, and how it trains. It holds no weights and can be pickled.
+
+    make_model: Creates the layers that compute predictions and gradients. Each thread needs its own.
+    recommend: The settings of top-k retrieval, which training needs for its metrics.
+    definition: The job's keys that concern the model, which the store keeps.
+    warnings: The settings that are ignored or limited.
+    make_shards, builder: These build the shards for another shard count, and the spec for a stored model.
+        They are None if the spec does not come from a job file.
+    """
+
+    name: str
+    examples: ExampleSpec
+    make_model: Callable[[], Model]
+    shards: tuple[ShardSpec, ...]
+    train: TrainSection
+    recommend: RecommendSettings | None = None
+    recipe: ModelRecipe = field(default_factory=ModelRecipe)
+    mode: TrainingMode | None = None
+    definition: Definition | None = None
+    warnings: tuple[str, ...] = ()
+    make_shards: Callable[[int], tuple[ShardSpec, ...]] | None = field(default=None, repr=False)
+    builder: SpecBuilder | None = field(default=None, repr=False)
+
+    @staticmethod
+    def of(spec: ModelSpec) -> ModelSpec:
+        """Return only the model of a job's configuration, without its deployment or source."""
+        return ModelSpec(**{each.name: getattr(spec, each.name) for each in fields(ModelSpec)})
+
+    @property
+    def needs_local_shard(self) -> bool:
+        """Whether the model demands per-example updates with an optimizer other than Kalman."""
+        rules = [table.stored_rule for table in self.shards[0].tables]
+        return self.train.grain == "example" and "kalman" not in rules
+
+    def fitted(self, learned: TrainedModel, sample: DataSample | None = None) -> Self:
+        """Return a copy that uses the recipe, feature order and slots of a stored model. Raises JobFileError.
+
+        sample: The data for the decisions that the stored recipe lacks.
+        """
+        if self.builder is None:
+            return self
+        built = self.builder.build(learned, sample)
+        train = built.mode.applied_to(self.train) if built.mode else self.train
+        return replace(self, **vars(replace(built, train=train, warnings=self.warnings)))
+
+    def with_pinned_encoders(self) -> Self:
+        """Return a copy whose text encoders are pinned to one version for all processes and runs.
+
+        Downloads the encoders if necessary. Raises JobFileError.
+        """
+        texts = (text for text in self.examples.features.dense if isinstance(text, EncodedText))
+        unpinned = tuple(text.name for text in texts if not (text.checksum or text.is_legacy))
+        return self.fitted(TrainedModel(describe(self.shards), unpinned)) if unpinned else self
+
+    def shard_specs(self, shards: int) -> tuple[ShardSpec, ...]:
+        """Return the shard specs for another shard count. Raises SpecError or JobFileError if it is invalid."""
+        if shards == len(self.shards):
+            return self.shards
+        if self.make_shards is not None:
+            return self.make_shards(shards)
+        return spread(self.shards, shards)
+
+    def predictor(
+        self, replica: Replica, clock: Clock, weights: WeightSource | None = None
+    ) -> Predictor:
+        """Return a predictor that reads its weights from the replica, or else from `weights`."""
+        from trilith.serving.predict.predictor import Predictor
+
+        features = self.examples.features
+        return Predictor(features, self.make_model, replica, clock, name=self.name, weights=weights)
+
+
+# A spec, or a job configuration that extends one.
+AnySpec = TypeVar("AnySpec", bound=ModelSpec)
+
+
+def source_columns(examples: ExampleSpec, train: TrainSection) -> tuple[str, ...]:
+    """Return the distinct source columns that a job reads."""
+    # With explode, the example spec already includes the columns that the metrics need.
+    of_metrics = train.metrics.columns if examples.explode is None else ()
+    of_events = () if train.unique is None else (train.unique.column,)
+    of_labels = () if train.delay is None else train.delay.columns
+    return tuple(dict.fromkeys([*examples.columns, *of_metrics, *of_events, *of_labels]))
+
+
+def spread(specs: Sequence[ShardSpec], shards: int) -> tuple[ShardSpec, ...]:
+    """Return a model's shard specs, redistributed over another number of shards. Raises SpecError."""
+    dense = tuple({variable.name: variable for spec in specs for variable in spec.dense}.values())
+    tables = tuple(
+        table
+        if table.capacity_rows is None
+        else replace(table, capacity_rows=-(-table.capacity_rows * len(specs) // shards))
+        for table in specs[0].tables
+    )
+    return specs_by_shard(replace(specs[0], tables=tables, dense=dense), shards)

@@ -1,0 +1,174 @@
+"""The way from a checkpoint store to a model's spec and weights.
+
+Reading writes nothing and takes no lease, so it is safe while the job runs.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, replace
+from functools import partial
+from typing import TYPE_CHECKING, Self
+
+from trilith.base.errors import (
+    CorruptFileError,
+    FileMissingError,
+    ForeignFileError,
+    IncompatibleModelError,
+    NoCheckpointError,
+    NoStoreError,
+)
+from trilith.job.model_spec import ModelSpec, TrainedModel, spread
+from trilith.ps.dense.store import DenseStore
+from trilith.ps.shard.headers import check_weights
+from trilith.ps.store.catalog import CheckpointCatalog, find_manifest
+from trilith.ps.store.compatibility import differences
+from trilith.ps.store.description import describe
+from trilith.ps.store.names import LAST_GOOD
+from trilith.ps.store.opening import open_location
+from trilith.ps.store.reset_filter import filter_for
+from trilith.ps.store.restore import resliced_dense, taken_over
+from trilith.ps.store.rows import ALL_BUCKETS
+from trilith.ps.store.serving_record import HeldModels, read_serving_record
+from trilith.ps.store.snapshots import is_held
+from trilith.ps.store.whole_shard import read_shard_pieces
+from trilith.serving.replica.served_blocks import replica_of
+from trilith.serving.sharded.part import NO_BUCKETS
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator
+
+    from trilith.base.clock import Clock
+    from trilith.ps.block.block import Block
+    from trilith.ps.shard.spec import ShardSpec
+    from trilith.ps.store.location import Location
+    from trilith.ps.store.manifest import Manifest, ShardChain
+    from trilith.ps.store.rows import BucketRange
+    from trilith.serving.predict.predictor import Predictor
+    from trilith.serving.replica.replica import Replica
+
+
+@dataclass(frozen=True, slots=True)
+class Checkpoint:
+    """A stored model: its spec, and the files of its weights. `notify` receives warnings, as about damaged files."""
+
+    spec: ModelSpec
+    location: Location
+    manifest: Manifest
+    notify: Callable[[str], None]
+
+    @classmethod
+    def of(
+        cls, spec: ModelSpec, location: Location, manifest: Manifest, notify: Callable[[str], None]
+    ) -> Self:
+        """Fit a job's spec to a checkpoint. Raises NoCheckpointError if that predates the first example."""
+        if not manifest.holds_model:
+            raise NoCheckpointError(
+                f"checkpoint {manifest.at.epoch} of store {location.url} holds no model yet; "
+                "train the job first"
+            )
+        fitted = ModelSpec.of(spec).fitted(TrainedModel(manifest.description, is_loaded=True))
+        return cls(fitted, location, manifest, notify)
+
+    def shard_specs(self) -> tuple[ShardSpec, ...]:
+        """Return the shard specs for the checkpoint's shard count. Raises IncompatibleModelError."""
+        specs, count = self.spec.shards, len(self.manifest.shards)
+        specs = specs if len(specs) == count else spread(specs, count)
+        if found := differences(self.manifest.description, describe(specs)):
+            raise IncompatibleModelError(self.location.url, found)
+        return specs
+
+    def predictor(self, clock: Clock) -> Predictor:
+        """Read the weights, and return their predictor. Raises IncompatibleModelError or StoreError."""
+        return self.spec.predictor(self.read_replica(clock), clock)
+
+    def read_replica(
+        self, clock: Clock, *, shared: bool = False, buckets: BucketRange | None = None
+    ) -> Replica:
+        """Read the weights into a new replica. This needs memory for all weights plus one shard.
+
+        shared: Keep the embeddings in shared memory.
+        buckets: The range of feature ID hash buckets to load (default: all).
+        """
+        # A replica that holds only some buckets serves rows and makes no predictions.
+        make_model = self.spec.make_model if buckets in (None, NO_BUCKETS) else None
+        specs = self.shard_specs()
+        replica = replica_of(specs, clock, make_model=make_model, shared=shared, buckets=buckets)
+        self.load_into(replica, buckets or ALL_BUCKETS)
+        return replica
+
+    def load_into(self, replica: Replica, buckets: BucketRange = ALL_BUCKETS) -> None:
+        """Replace a replica's weights with those of the checkpoint."""
+        location, source, specs = self.location, self.manifest, self.shard_specs()
+        damaged: set[str] = set()
+        while True:
+            try:
+                replica.reshard(replica.verified(partial(_bases, location, source, specs, buckets)))
+            except (CorruptFileError, FileMissingError) as error:
+                damaged.add(error.name)
+                other = CheckpointCatalog(location).chain_without(self.manifest, damaged)
+                if other is None:
+                    raise
+                self.notify(f"{error}; restoring from other files")
+                source = other
+            else:
+                return
+
+
+def open_checkpoint(
+    spec: ModelSpec,
+    url: str | None,
+    version: str | None,
+    notify: Callable[[str], None],
+    *,
+    is_served: bool = False,
+) -> Checkpoint:
+    """Choose a checkpoint of the store at `url`, and fit a job's spec to it. No weights are read yet.
+
+    version: A model version or a snapshot name. None means the newest checkpoint, or the last good one
+        while the anomaly guard has paused publishing.
+    is_served: Whether the default checkpoint also obeys an operator's pause of publishing.
+
+    Raises NoStoreError if `url` is None, and NoCheckpointError, SpecError or StoreError.
+    """
+    if url is None:
+        raise NoStoreError("reading a model")
+    location = open_location(url)
+    if is_served and version is None:
+        held = _held(location, notify)
+        if held is not None and held.is_paused and held.checkpoint is not None:
+            version = str(held.checkpoint.epoch)
+            notify("publishing is paused, so its checkpoint is used; choose another with --epoch")
+    if version is None and is_held(location):
+        version = LAST_GOOD
+        notify(
+            "the job's guard found anomalous data and paused publishing, so the last good checkpoint "
+            "is used; choose another with --epoch"
+        )
+    return Checkpoint.of(spec, location, find_manifest(location, version), notify)
+
+
+def _held(location: Location, notify: Callable[[str], None]) -> HeldModels | None:
+    try:
+        return read_serving_record(location).held
+    except (CorruptFileError, ForeignFileError) as error:
+        notify(f"{error}; ignoring any pause of publishing")
+        return None
+
+
+def _bases(
+    location: Location, manifest: Manifest, specs: tuple[ShardSpec, ...], buckets: BucketRange
+) -> list[Iterator[Block]]:
+    """Return each shard's weights in pieces. Variables that the checkpoint lacks get their initial values."""
+    reset_filter = filter_for(manifest, specs)
+    resliced = resliced_dense(location, manifest, reset_filter)
+
+    def pieces(chain: ShardChain, spec: ShardSpec) -> Iterator[Block]:
+        for piece in read_shard_pieces(location, manifest, chain, buckets):
+            yield check_weights(
+                spec, taken_over(replace(piece, dense={}), spec, reset_filter, None)
+            )
+        head = check_weights(spec, taken_over(piece, spec, reset_filter, resliced))
+        begun = DenseStore([one for one in spec.dense if one.key not in head.dense], spec.seed)
+        yield replace(head, dense={**head.dense, **begun.export()})
+
+    return list(map(pieces, sorted(manifest.shards, key=lambda chain: chain.shard), specs))

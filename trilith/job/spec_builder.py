@@ -1,0 +1,212 @@
+"""Build a ModelSpec from a job file. Only the recipe reads data, and only from the sample that it is given."""
+
+from __future__ import annotations
+
+import json
+from dataclasses import dataclass, replace
+from typing import TYPE_CHECKING, Self
+
+from trilith.job.model_recipe import RecipeInputs
+from trilith.job.model_spec import AnySpec, ModelSpec, TrainedModel
+from trilith.job.opening.base import bases_of
+from trilith.job.opening.guard import column_checks
+from trilith.job.opening.join import join_spec
+from trilith.job.opening.runtime import train_section
+from trilith.job.recipe.calibration import calibration_of
+from trilith.job.recipe.defaults import Defaults
+from trilith.job.recipe.definition import definition_of
+from trilith.job.recipe.delay import delay_of, with_delay
+from trilith.job.recipe.examples import (
+    event_time_of,
+    explode_of,
+    feature_spec,
+    label_of,
+    named_features,
+)
+from trilith.job.recipe.feature_slots import feature_slots
+from trilith.job.recipe.negatives import sampling_of
+from trilith.job.recipe.recommender import (
+    check_recommender,
+    impression_reader,
+    with_item_attributes,
+    with_recommender_tables,
+)
+from trilith.job.recipe.resolve import resolve_recipe, stored_recipe
+from trilith.job.recipe.shards import shard_specs
+from trilith.job.recipe.slate_roles import shown_feature
+from trilith.job.recipe.state import with_enrichers, with_state_tables
+from trilith.job.recipe.training_mode import training_mode
+from trilith.job.schema.compatibility import require, setting_warnings
+from trilith.job.schema.document import ErrorLocations
+from trilith.model.assembly.assemble import ExampleSpec
+from trilith.model.features.spec import FeatureSpec, describe_features
+from trilith.model.stages.platt import SCALING
+from trilith.model.stages.tiers import BASE
+from trilith.ps.store.definition import Definition
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from trilith.job.data_sample import DataSample
+    from trilith.job.opening.base_models import StoredBases
+    from trilith.job.schema.job_file import LoadedJob
+    from trilith.job.schema.train_section import TrainSection
+    from trilith.model.assembly.served_scores import ServedScores
+    from trilith.model.model import Model
+    from trilith.ps.shard.spec import ShardSpec
+    from trilith.ps.store.serving_record import ModelSource
+    from trilith.worker.stream.event_keys import UniqueEvents
+
+
+def build_spec(job: LoadedJob, base: ModelSource | None = None) -> ModelSpec:
+    """Return a job's model without its data or deployment, to be fitted to a stored model. Raises JobFileError.
+
+    base: Overrides the job file of the base model.
+    """
+    require(job.document)
+    return for_stream(JobSpecBuilder.of(job, base=base).new_spec(None), job)
+
+
+def for_stream(
+    spec: AnySpec, job: LoadedJob, *, is_live: bool = False, on_cluster: bool = False
+) -> AnySpec:
+    """Return the spec with the warnings and the label delay that apply to a finite or a live stream."""
+    uses = {
+        "--cluster": on_cluster,
+        "followed source": is_live,
+        "batch updates": spec.mode and spec.mode.updates.value == "per batch",
+    }
+    warnings = tuple(setting_warnings(job.document, *filter(uses.get, uses)))
+    return replace(spec, warnings=warnings, train=with_delay(spec.train, is_live=is_live))
+
+
+@dataclass(frozen=True, slots=True)
+class JobSpecBuilder:
+    """The settings that define a job's model.
+
+    is_local: Whether the job runs in one process.
+    served: Reads the predictions that a closed loop has logged.
+    """
+
+    job: LoadedJob
+    train: TrainSection
+    shards: int
+    bases: StoredBases | None
+    is_local: bool
+    served: ServedScores | None = None
+
+    @classmethod
+    def of(
+        cls,
+        job: LoadedJob,
+        *,
+        shards: int | None = None,
+        base: ModelSource | None = None,
+        is_local: bool = True,
+    ) -> Self:
+        """Check the keys that concern the model, and open its base model. Raises JobFileError."""
+        errors = ErrorLocations(job.document)
+        check_recommender(job, errors)
+        join_spec(job, errors)
+        if job.settings.stages is not None:
+            from trilith.job.opening.stages import check_stages
+
+            check_stages(job, errors)
+        return cls(
+            # The environment may hold secrets, and the model needs none.
+            replace(job, environment={}),
+            replace(train_section(job, errors), delay=delay_of(job, errors)),
+            job.settings.train.shards if shards is None else shards,
+            bases_of(job, errors, build_spec, base),
+            is_local,
+        )
+
+    def new_spec(self, sample: DataSample | None) -> ModelSpec:
+        """Return the spec of a new model, whose metrics know which feature identifies a slate's items."""
+        spec, metrics = self.build(None, sample), self.train.metrics
+        slate = None if self.job.settings.explode else metrics.impression_column
+        shown = shown_feature(self.job, spec.examples.features, slate, sample)
+        return replace(spec, train=replace(spec.train, metrics=replace(metrics, shown=shown)))
+
+    def build(self, learned: TrainedModel | None, sample: DataSample | None) -> ModelSpec:
+        job, errors, bases = self.job, ErrorLocations(self.job.document), self.bases
+        own = None if learned is None else learned.description
+        base = None if bases is None else bases.snapshots()[0].manifest.description
+        given = RecipeInputs(
+            job,
+            errors,
+            data=sample,
+            stored=None if own is None else stored_recipe(own, job),
+            base=None if base is None else stored_recipe(base, job),
+            is_loaded=learned is not None and learned.is_loaded,
+            is_new=learned is None or learned.is_other,
+        )
+        stored = described.features if (described := own or base) else None
+        slots = feature_slots(job.settings.features, stored)
+        features = feature_spec(job, slots, errors, learned, stored)
+        with errors.located_at("label"):
+            label = label_of(job, errors)
+        recipe, features = resolve_recipe(given, features, label)
+        features = with_enrichers(job, features)
+        defaults = Defaults(job, learned, recipe)
+        if bases is not None:
+            with errors.located_at("base"):
+                bases = bases.beneath(describe_features(features))
+                bases.check()
+        stages: dict[str, object] = {BASE: bases, SCALING: calibration_of(job, features, errors)}
+        with errors.located_at("model"):
+            layout = with_item_attributes(features)
+            make_model = defaults.model_maker(layout, features.statistics, stages)
+            model = make_model()
+        weight, checks = job.settings.weight, column_checks(job, errors)
+        wanted = [*features.columns, *label.columns, *self.train.metrics.columns]
+        wanted += [] if weight is None else [weight.column]
+        wanted += [*checks, *features.counted_numbers]
+        explode = explode_of(job, wanted, features, errors)
+        examples = ExampleSpec(
+            features,
+            label,
+            event_time_of(job, errors),
+            explode,
+            named_features(job, features),
+            weight,
+            sampling_of(job),
+            checks,
+            served=self.served,
+            impressions=impression_reader(features, model),
+            encodings={} if job.settings.join else recipe.labels.value or {},  # a joiner writes 0/1
+        )
+        make_shards = _ShardFactory(defaults, features, make_model, self.train.unique)
+        shards = make_shards(self.shards, model)
+        mode = training_mode(given, recipe, features, shards, is_local=self.is_local)
+        return ModelSpec(
+            name=job.name,
+            examples=examples,
+            make_model=make_model,
+            shards=shards,
+            train=mode.applied_to(self.train),
+            recommend=job.settings.serve.recommend,
+            recipe=recipe,
+            mode=mode,
+            definition=Definition(json.dumps(definition_of(job, recipe)), str(job.code_folder)),
+            make_shards=make_shards,
+            builder=self,
+        )
+
+
+@dataclass(frozen=True, slots=True)
+class _ShardFactory:
+    """Builds the tables and dense variables of one model for any number of shards."""
+
+    defaults: Defaults
+    features: FeatureSpec
+    make_model: Callable[[], Model]
+    unique: UniqueEvents | None
+
+    def __call__(self, shards: int, model: Model | None = None) -> tuple[ShardSpec, ...]:
+        model, features = model or self.make_model(), self.features
+        if len(features.tables) > 1:
+            require(self.defaults.job.document, "several tables")
+        specs = shard_specs(self.defaults, features, model, shards)
+        specs = with_recommender_tables(specs, features, model)
+        return with_state_tables(specs, features, self.unique, self.defaults.learned)
