@@ -116,8 +116,13 @@ _MOVED = {
 }
 # This path is documented, so it is not deprecated.
 _KEPT = ("trilith.worker.events_service", "trilith.worker.events_service.client")
-# Pickled models name the first two modules, and the third is documented, so they cause no warning.
-_SILENT = ("trilith.tools.inline", "trilith.tools.inline.saving", "trilith.model.torch_adapter")
+# Pickled models and embeddings name the first three modules, and the last is documented, so they cause no warning.
+_SILENT = (
+    "trilith.tools.inline",
+    "trilith.tools.inline.saving",
+    "trilith.ps.initializers",
+    "trilith.model.torch_adapter",
+)
 
 
 def new_name(name: str) -> str | None:
