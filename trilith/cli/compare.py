@@ -12,7 +12,7 @@ import typer
 from trilith.cli.exit_codes import exit_codes
 from trilith.cli.options import KeepGoing, MaxExamples, MetricsFile, Plain, Quiet
 from trilith.cli.output_files import check_outputs, write_output
-from trilith.cli.report_file import NoReport  # noqa: TC001  # typer reads it
+from trilith.cli.report_file import NoReport, write_page
 
 if TYPE_CHECKING:
     import threading
@@ -99,6 +99,7 @@ def compare(
         from trilith.cli.signals import StopOnSignal
         from trilith.tools.compare.configurations import job_variants, settings_of, variation
         from trilith.tools.compare.findings import findings
+        from trilith.tools.compare.page import comparison_page
 
         for job_file in job_files:
             check_outputs(job_file, json_file, out)
@@ -129,7 +130,8 @@ def compare(
                 if json_file is not None:
                     _write_json(json_file, trials, found, [one.changes for one in chosen])
                 if not no_report or out is not None:
-                    _write_report(out, name, title, trials, found)
+                    usual = Path("runs", name, "compare.html")
+                    write_page(comparison_page(title, trials, found), out, usual)
             failure = next((one.error for one in trials if one.error is not None), None)
             if failure is not None:
                 raise failure
@@ -241,18 +243,3 @@ def _write_json(
         )
     whole = {"verdict": found.verdict, "level": found.level, "settings": settings}
     write_output(file, json.dumps(whole, indent=2) + "\n")
-
-
-def _write_report(
-    requested: Path | None,
-    name: str,
-    title: str,
-    contenders: Sequence[TrialResult],
-    found: Findings,
-) -> None:
-    from trilith.cli.report_file import write_page
-    from trilith.tools.compare.page import comparison_page
-
-    write_page(
-        comparison_page(title, contenders, found), requested, Path("runs", name, "compare.html")
-    )

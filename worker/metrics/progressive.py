@@ -50,7 +50,9 @@ class ProgressiveMetrics:
     """
 
     def __init__(self, spec: MetricsSpec | None = None) -> None:
-        self.spec = spec or MetricsSpec()
+        self.spec = spec = spec or MetricsSpec()
+        self._window_us = None if spec.window_s is None else round(spec.window_s * 1e6)
+        self._lateness_us = round(spec.lateness_s * 1e6)
         self.clear()
 
     def clear(self) -> None:
@@ -78,14 +80,12 @@ class ProgressiveMetrics:
     def _new_retrieval(self) -> RetrievalMetrics | None:
         if self.spec.top_k is None:
             return None
-        window_us = None if self.spec.window_s is None else round(self.spec.window_s * 1e6)
-        return RetrievalMetrics(self.spec.top_k, window_us, self.spec.keep_windows)
+        return RetrievalMetrics(self.spec.top_k, self._window_us, self.spec.keep_windows)
 
     def _new_freshness(self) -> FreshnessMetrics | None:
         if self.spec.frozen_s is None or self.spec.of_numbers or not self.spec.has_labels:
             return None
-        window_us = None if self.spec.window_s is None else round(self.spec.window_s * 1e6)
-        return FreshnessMetrics(self.spec.frozen_s, window_us, round(self.spec.lateness_s * 1e6))
+        return FreshnessMetrics(self.spec.frozen_s, self._window_us, self._lateness_us)
 
     def _new_ranking(self) -> RankingMetrics | None:
         if not self.spec.impressions or self.spec.of_numbers or not self.spec.has_labels:
@@ -100,14 +100,14 @@ class ProgressiveMetrics:
         )
 
     def _new_windows(self) -> EventTimeWindows | None:
-        if self.spec.window_s is None:
+        if self._window_us is None:
             return None
         return EventTimeWindows(
-            round(self.spec.window_s * 1e6),
-            round(self.spec.lateness_s * 1e6),
-            self.spec.window_bins,
-            self.spec.exact_limit,
-            self.spec.keep_windows,
+            window_us=self._window_us,
+            lateness_us=self._lateness_us,
+            n_bins=self.spec.window_bins,
+            exact_limit=self.spec.exact_limit,
+            keep=self.spec.keep_windows,
             of_numbers=self.spec.of_numbers,
         )
 

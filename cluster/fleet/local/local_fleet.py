@@ -141,6 +141,8 @@ class LocalFleet:
         self._instances: list[tuple[LocalInstance, ...]] = []
         self._servers: dict[str, ShardServer] = {}
         self.replicas = replicas
+        self.stops_at_checkpoints = True
+        self.run_store_tasks: RunTasks = run_in_place
         self._workers: list[LocalWorker] = []
         self._replicas: list[ReplicaProcess] = []
         self.impressions: AppendRecords | None = None
@@ -191,14 +193,6 @@ class LocalFleet:
     @property
     def shared_cpus(self) -> int:
         return available_cpus()
-
-    @property
-    def stops_at_checkpoints(self) -> bool:
-        return True
-
-    @property
-    def run_store_tasks(self) -> RunTasks:
-        return run_in_place
 
     def absent(self) -> Mapping[str, str]:
         """Return an empty mapping, because a single-process job has no separate processes that could be down."""
@@ -308,12 +302,9 @@ class LocalFleet:
         ended = [worker.join(_JOIN_S) for worker in self._workers]
         return all(ended)
 
-    def stop_replicas(self) -> None:
-        stop_together(self._replicas)
-
     def close(self) -> None:
         """Stop the replicas and shard servers. Digests can still be computed afterward."""
-        self.stop_replicas()
+        stop_together(self._replicas)
         for instances in self._instances:
             for instance in instances:
                 instance.port.close()
