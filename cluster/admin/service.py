@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 import threading
 import uuid
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from typing import TYPE_CHECKING, TypeVar
 
 import grpc
@@ -207,25 +207,19 @@ class AdminService(pb_grpc.AdminServicer):
         dry_run: bool = False,
     ) -> _Response:
         """Run a long operation, and log it unless it is a dry run."""
-        with _responding(f"dry run of {name}" if dry_run else name, context), self._let_in(name):
+        with _responding(f"dry run of {name}" if dry_run else name, context), ExitStack() as stack:
+            if not self._operating.acquire(blocking=False):
+                raise JobBusyError(
+                    f"{MOST_OPERATIONS} operations are already running, so {name} was not started; try "
+                    "again when one has ended"
+                )
+            stack.callback(self._operating.release)
             if dry_run:
                 return work()
             logger.info("%s, requested by %s", name, context.peer())
             response = work()
             logger.info("%s: %s", name, " ".join(str(response).split()) or "nothing to report")
             return response
-
-    @contextmanager
-    def _let_in(self, name: str) -> Iterator[None]:
-        if not self._operating.acquire(blocking=False):
-            raise JobBusyError(
-                f"{MOST_OPERATIONS} operations are already running, so {name} was not started; try "
-                "again when one has ended"
-            )
-        try:
-            yield
-        finally:
-            self._operating.release()
 
 
 @contextmanager

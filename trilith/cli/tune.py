@@ -9,20 +9,19 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from trilith.cli.compare import Processes, learner_server
+from trilith.cli.compare import Processes, learner_server, side_by_side
 from trilith.cli.exit_codes import exit_codes
 from trilith.cli.options import JobFile, KeepGoing, Plain, Quiet
 from trilith.cli.output_files import check_outputs, is_foreign, write_output
 from trilith.cluster.errors import RunError
 
 if TYPE_CHECKING:
-    import threading
     from collections.abc import Mapping, Sequence
 
     from trilith.cli.reporter import Reporter
     from trilith.job.schema.document import KeyPath
     from trilith.tools.compare.comparison import TrialResult
-    from trilith.tools.compare.learner_server import LearnerServer
+    from trilith.tools.compare.configurations import JobVariant
     from trilith.tools.compare.tuning import SearchTrial
 
 _SHOWN = 10
@@ -87,6 +86,7 @@ def tune(
         from trilith.base.section import duration_of
         from trilith.cli.reporter import reporting
         from trilith.cli.signals import StopOnSignal
+        from trilith.tools.compare.configurations import settings_of
         from trilith.tools.compare.search_space import dimension
         from trilith.tools.compare.tuning import Budget
         from trilith.tools.compare.tuning import tune as search_for
@@ -98,24 +98,23 @@ def tune(
             raise typer.BadParameter(f"{target} exists and is not from trilith tune; give --out")
         dimensions = [dimension(one) for one in search]
         budget = Budget(trials, None if time is None else duration_of(time), together)
+        fixed = {searched.path for searched in dimensions if len(searched.choices) == 1}
+
+        def compare(tried: Sequence[Mapping[KeyPath, Any]]) -> Sequence[TrialResult] | None:
+            variants = [_variant(job_file, changes, fixed) for changes in tried]
+            settings = settings_of(variants, max_examples=max_examples, keep_going=keep_going)
+            results = side_by_side(settings, reporter, signals.stop, server, keep_all=False)
+            if signals.stop.is_set():
+                return None
+            if all(result.error is not None for result in results):
+                raise results[0].error or RuntimeError
+            return results
+
         with StopOnSignal() as signals:
             with reporting(job_file.stem, plain=plain, quiet=quiet) as reporter:
+                on_round = partial(_report, reporter)
                 found = search_for(
-                    dimensions,
-                    budget,
-                    partial(
-                        _compare,
-                        job_file,
-                        fixed={one.path for one in dimensions if len(one.choices) == 1},
-                        reporter=reporter,
-                        stop=signals.stop,
-                        server=server,
-                        max_examples=max_examples,
-                        keep_going=keep_going,
-                    ),
-                    SystemClock(),
-                    seed=seed,
-                    on_round=partial(_report, reporter),
+                    dimensions, budget, compare, SystemClock(), seed=seed, on_round=on_round
                 )
             if found:
                 _show(found, f"{job_file.stem}: {len(found)} settings tried, seed {seed}")
@@ -143,31 +142,12 @@ def _check_target(job_file: Path, target: Path) -> None:
         raise RunError(f"the output {target} is the job file itself; change --out")
 
 
-def _compare(
-    job_file: Path,
-    tried: Sequence[Mapping[KeyPath, Any]],
-    *,
-    fixed: set[KeyPath],
-    reporter: Reporter,
-    stop: threading.Event,
-    server: LearnerServer | None,
-    max_examples: int | None,
-    keep_going: bool,
-) -> Sequence[TrialResult] | None:
-    from trilith.cli.compare import side_by_side
-    from trilith.tools.compare.configurations import JobVariant, name_of, settings_of
+def _variant(job_file: Path, changes: Mapping[KeyPath, Any], fixed: set[KeyPath]) -> JobVariant:
+    """Return the job with these changes, named after those that differ between trials."""
+    from trilith.tools.compare.configurations import JobVariant, name_of
 
-    chosen = []
-    for changes in tried:
-        reported = {path: value for path, value in changes.items() if path not in fixed}
-        chosen.append(JobVariant(job_file, name_of(reported) or "the job as it is", changes))
-    settings = settings_of(chosen, max_examples=max_examples, keep_going=keep_going)
-    trials = side_by_side(settings, reporter, stop, server, keep_all=False)
-    if stop.is_set():
-        return None
-    if all(one.error is not None for one in trials):
-        raise trials[0].error or RuntimeError
-    return trials
+    varied = {path: value for path, value in changes.items() if path not in fixed}
+    return JobVariant(job_file, name_of(varied) or "the job as it is", changes)
 
 
 def _report(reporter: Reporter, found: Sequence[SearchTrial]) -> None:
