@@ -108,6 +108,10 @@ _TABLE = {
     ("ps", "ps.state"): "event_order",
     ("ps", "ps.block"): "row_order",
     ("ps.state.kernels", "ps.table.kernels"): "keep",
+    ("cli.terminal", "cli.terminal"): "command_line>standard_streams",
+    ("serving.multiprocess", "serving.multiprocess"): "sole_child>child",
+    ("tools.report", "tools.report"): "axes>intervals",
+    ("worker", "worker"): "rate>heartbeat_thread",
 }  # fmt: skip
 _MOVED = {
     f"trilith.{old}.{names[0]}": ".".join(filter(None, ("trilith", new, names[-1])))

@@ -10,9 +10,8 @@ import pyarrow as pa
 
 from trilith.base.allocator import return_freed_memory
 from trilith.base.forking import serve_forks
-from trilith.serving.multiprocess.child import ServingChild, warm_up_model
+from trilith.serving.multiprocess.child import ServingChild, SoleChild, warm_up_model
 from trilith.serving.multiprocess.process_messages import StartFailed
-from trilith.serving.multiprocess.sole_child import SoleChild
 
 if TYPE_CHECKING:
     from trilith.base.process_channel import ProcessChannel

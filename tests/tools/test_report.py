@@ -9,8 +9,8 @@ import pytest
 
 from tests.browser import LEAST_INK, browser, ink, opened
 from tests.e2e.slates import check_self_contained, spec
-from trilith.tools.report.axes import axis
 from trilith.tools.report.charts import Band, Level, LineChart, Series, latency_chart, line_chart
+from trilith.tools.report.intervals import axis
 from trilith.tools.report.page import DataTable, Page, Plot, Tile, render_page
 from trilith.worker.metrics.verdict import Verdict
 

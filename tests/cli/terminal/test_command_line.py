@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from trilith.cli.terminal.command_line import without_secrets
+from trilith.cli.terminal.standard_streams import without_secrets
 
 ROOT = Path(__file__).parents[3]
 _SHOW = """

@@ -14,10 +14,10 @@ import select
 import sys
 from typing import TYPE_CHECKING, TextIO, cast
 
-from trilith.cli.terminal.command_line import hide_secrets
+from trilith.base.redaction import HIDDEN, printable_url
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Sequence
 
     from _typeshed import ReadableBuffer
 
@@ -30,14 +30,19 @@ _PLAIN = {
 }  # fmt: skip
 # These errors mean that the pipe or terminal was closed, which is not a failure.
 _GONE = {errno.EPIPE, errno.EIO}
+_TOKEN = "--token"  # noqa: S105  # the option's name
 
 
 def run_command(app: Callable[[], object]) -> None:
-    """Run a command with fail-safe standard streams, then raise SystemExit.
+    """Run a command with fail-safe standard streams and no secrets in its command line, then raise SystemExit.
 
     A failed write to stdout turns exit code 0 into 1, unless the reader closed the stream.
     """
-    hide_secrets()
+    # Every user of the machine can read the command line, and Ray shows it on its dashboard.
+    if (shown := without_secrets(sys.argv)) != sys.argv:
+        from setproctitle import setproctitle
+
+        setproctitle(" ".join(shown))
     # gRPC logs every failed handshake, which any client can cause. Trilith reports call errors itself.
     os.environ.setdefault("GRPC_VERBOSITY", "NONE")
     _open_missing_descriptors()
@@ -55,6 +60,22 @@ def run_command(app: Callable[[], object]) -> None:
             sys.stderr.write(f"cannot write to standard output: {out.failure}\n")
         sys.stderr.flush()
     sys.exit(code or (1 if out.failure is not None else 0))
+
+
+def without_secrets(arguments: Sequence[str]) -> list[str]:
+    """Return the arguments with tokens and URL credentials masked."""
+    shown = []
+    before = ""
+    for argument in arguments:
+        name, sign, value = argument.partition("=")
+        if before == _TOKEN or (name == _TOKEN and sign):
+            shown.append(f"{name}={HIDDEN}" if before != _TOKEN else HIDDEN)
+        elif name.startswith("-") and sign:
+            shown.append(f"{name}={printable_url(value)}")
+        else:
+            shown.append(printable_url(argument))
+        before = argument
+    return shown
 
 
 class _Output(io.RawIOBase):
@@ -120,12 +141,8 @@ def _ascii_fallback(error: UnicodeError) -> tuple[str | bytes, int]:
     if not isinstance(error, UnicodeEncodeError):
         raise error
     found = error.object[error.start : error.end]
-    plain = "".join(_PLAIN.get(sign) or _code_of(sign) for sign in found)
-    return plain, error.end
-
-
-def _code_of(sign: str) -> str:
-    return sign.encode("ascii", "backslashreplace").decode("ascii")
+    plain = "".join(_PLAIN.get(sign, sign) for sign in found)
+    return plain.encode("ascii", "backslashreplace").decode("ascii"), error.end
 
 
 def _open_missing_descriptors() -> None:
