@@ -83,7 +83,7 @@ def fork_early() -> bool:
     Call this first in a command that will serve from child processes. If it returns False, the ForkClient
     starts the fork server as a new interpreter instead.
     """
-    if not _is_alone():
+    if [thread for thread, name in thread_names().items() if name != _HARMLESS] != [os.getpid()]:
         return False
     channel, theirs = ProcessChannel.pair()
     gc.collect()
@@ -122,10 +122,6 @@ def stop_forked() -> None:
 def take_forked() -> ForkServer | None:
     """Return a fork server that was created early, or None if all are taken."""
     return _ready.pop() if _ready else None
-
-
-def _is_alone() -> bool:
-    return [thread for thread, name in thread_names().items() if name != _HARMLESS] == [os.getpid()]
 
 
 def _serve(end: socket.socket) -> NoReturn:

@@ -71,7 +71,9 @@ class AttachedRows:
             for name, rows in shard.rows.items():
                 reader = self._readers.get(rows.memory)
                 if reader is None:
-                    reader = _attached(rows, files[rows.memory])
+                    file, stride = files[rows.memory], rows.table.form.stride
+                    memory = RowMemory.attached(file, rows.capacity_rows, stride)
+                    reader = RowReader(rows.table, memory)
                 here[name] = readers[rows.memory] = reader
                 stores[name] = TableStores(rows.table)
             attached = ReplicaShard(TableReaders(here), shard.dense, shard.version)
@@ -81,8 +83,3 @@ class AttachedRows:
                 interim[shard.end_bucket] = attached
         self._readers = readers
         return ShardSet(tuple(shards), stores, owner_of(len(shards)), interim)
-
-
-def _attached(rows: SharedRows, file: int) -> RowReader:
-    memory = RowMemory.attached(file, rows.capacity_rows, rows.table.form.stride)
-    return RowReader(rows.table, memory)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from dataclasses import asdict
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
@@ -117,7 +118,7 @@ def backtest(
         for line in (*(f"note: {note}" for note in found.notes), found.verdict):
             typer.echo(line)
         if json_file is not None:
-            whole = {"job": plan.name, **found.to_dict(), "recipe": recipe}
+            whole = {"job": plan.name, **asdict(found), "recipe": recipe}
             write_output(json_file, json.dumps(whole, indent=2) + "\n")
         if not no_report or report is not None:
             usual = Path("runs", plan.name, "backtest.html")

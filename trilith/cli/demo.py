@@ -112,22 +112,17 @@ def _check_folder(out: Path) -> None:
 
 def _write(out: Path, seen: DemoResult, summary: Mapping[str, Number]) -> Path:
     import json
+    import platform
 
+    from trilith.base.machine import available_cpus
     from trilith.demo.page import demo_page
     from trilith.tools.report.page import render_page
 
     write_output(out / "summary.json", json.dumps(summary, indent=2) + "\n")
     report = out / "report.html"
-    write_output(report, render_page(demo_page(seen, summary, _machine())))
+    machine = f"Run on {available_cpus()} cores, Python {platform.python_version()}"
+    write_output(report, render_page(demo_page(seen, summary, machine)))
     return report
-
-
-def _machine() -> str:
-    import platform
-
-    from trilith.base.machine import available_cpus
-
-    return f"Run on {available_cpus()} cores, Python {platform.python_version()}"
 
 
 def _findings_table(summary: Mapping[str, Number]) -> Any:

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import json
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 import numpy as np
 import typer
+from rich.table import Table
 
 from trilith.base import formatting
 from trilith.cli.output_files import write_output
@@ -72,9 +73,7 @@ def print_load(
         typer.echo(said, err=True)
 
 
-def _ramp_table(steps: Sequence[RampStep]) -> Any:
-    from rich.table import Table
-
+def _ramp_table(steps: Sequence[RampStep]) -> Table:
     table = Table("requests/s", "in time", "p50", "p99", "")
     for column in table.columns[:4]:
         column.justify = "right"
@@ -87,9 +86,7 @@ def _ramp_table(steps: Sequence[RampStep]) -> Any:
     return table
 
 
-def _table(load: LoadSummary) -> Any:
-    from rich.table import Table
-
+def _table(load: LoadSummary) -> Table:
     table = Table(show_header=False)
     table.add_column(style="dim")
     table.add_column(justify="right")

@@ -17,7 +17,6 @@ from trilith.cluster.admin import operation_names
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
-    from contextlib import AbstractContextManager
 
     from rich.table import Table
 
@@ -38,12 +37,7 @@ Examples:
 models_app = typer.Typer(help=_HELP, no_args_is_help=True)
 
 
-def _codes(*, as_json: bool) -> AbstractContextManager[None]:
-    return exit_codes("models", as_json=as_json)
-
-
-def _on_job(function: Callable[..., None]) -> Callable[..., None]:
-    return on_target(function, _codes)
+_on_job = partial(on_target, codes=partial(exit_codes, "models"))
 
 
 Name = Annotated[str, typer.Argument(metavar="NAME", help="A name from trilith models list.")]

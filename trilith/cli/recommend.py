@@ -108,28 +108,23 @@ def recommend(
         PredictClient(target, timeout_s=timeout, token=access.token, tls=access.tls) as client,
     ):
         shared = merged(context or [], {one.name: one for one in client.get_model().features})
+        common: dict[str, Any] = {
+            "where": filters,
+            "exclude": exclude,
+            "max_per": caps,
+            "page": page,
+        }
         if similar_to:
-            response = client.similar(
-                similar_to,
-                top,
-                context=shared,
-                where=filters,
-                exclude=exclude,
-                max_per=caps,
-                page=page,
-            )
+            response = client.similar(similar_to, top, context=shared, **common)
         else:
             response = client.recommend(
                 shared,
                 top,
                 session=session,
                 guest=guest,
-                where=filters,
-                exclude=exclude,
-                max_per=caps,
-                page=page,
                 include_had=include_had,
                 explore=Explore() if explore else None,
+                **common,
             )
     if as_json:
         found = {

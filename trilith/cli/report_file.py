@@ -46,10 +46,10 @@ class ReportFile:
         from trilith.job import load_job
         from trilith.tools.report.run import RunHistory
 
-        self._is_wanted = requested is not None or not none
+        is_wanted = requested is not None or not none
         self._requested = requested
         # Read the job file now, because it may change during the run.
-        self._document = load_job(job_file).document if self._is_wanted else None
+        self._document = load_job(job_file).document if is_wanted else None
         self._history = RunHistory()
 
     def record(self, progress: RunProgress) -> None:

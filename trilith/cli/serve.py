@@ -132,8 +132,13 @@ def serve(
             "--reset": reset,
             "--keep-going": keep_going,
             "--wait": wait,
+            "--cluster": cluster,
         }
-        _reject_with_frozen(**training, **{"--cluster": cluster})
+        if wrong := [name for name, value in training.items() if value]:
+            raise typer.BadParameter(
+                f"{', '.join(wrong)} {'is' if len(wrong) == 1 else 'are'} only for training; leave "
+                f"{'it' if len(wrong) == 1 else 'them'} out with --frozen (--epoch chooses a checkpoint)"
+            )
     subject = str(job_file)
     with exit_codes(subject):
         if frozen:
@@ -169,12 +174,3 @@ def serve(
             subject = plan.name
     if not quiet:
         typer.echo(f"{subject}: stopped", err=True)
-
-
-def _reject_with_frozen(**given: object) -> None:
-    wrong = [name for name, value in given.items() if value]
-    if wrong:
-        raise typer.BadParameter(
-            f"{', '.join(wrong)} {'is' if len(wrong) == 1 else 'are'} only for training; leave "
-            f"{'it' if len(wrong) == 1 else 'them'} out with --frozen (--epoch chooses a checkpoint)"
-        )

@@ -7,12 +7,9 @@ import os
 import signal
 import socket
 import threading
-from typing import TYPE_CHECKING, Self
+from typing import Self
 
 from trilith.base.watched_files import read_all_again
-
-if TYPE_CHECKING:
-    from types import FrameType
 
 logger = logging.getLogger(__name__)
 
@@ -61,7 +58,8 @@ class StopOnSignal:
             # Respect nohup, which ignores SIGHUP on purpose. A shell's & ignores SIGINT only incidentally.
             if number == signal.SIGHUP and signal.getsignal(number) == signal.SIG_IGN:
                 continue
-            self._before[number] = signal.signal(number, _nothing)
+            # Python writes a signal to the wakeup socket only if the signal has a handler.
+            self._before[number] = signal.signal(number, lambda *_: None)
         return self
 
     def __exit__(self, *_: object) -> None:
@@ -98,8 +96,3 @@ def _has_terminal() -> bool:
     except OSError:
         return False
     return True
-
-
-def _nothing(number: int, frame: FrameType | None) -> None:
-    """Do nothing. Python writes a signal to the wakeup socket only if the signal has a handler."""
-    del number, frame

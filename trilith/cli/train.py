@@ -42,7 +42,6 @@ if TYPE_CHECKING:
     from trilith.cluster.errors import UnsavedError
     from trilith.cluster.fleet.local.run import LocalRun
     from trilith.ingest.errors import SourceError, UnusableDataError
-    from trilith.ingest.stream.events import Source
     from trilith.job.plan import Plan
     from trilith.ps.store.resume import ResumeSpec
     from trilith.worker.metrics.progress import RunProgress
@@ -155,6 +154,7 @@ def _train(
     from trilith.cli.run_setup import exit_if_compiling, local_run, started
     from trilith.cli.signals import StopOnSignal
     from trilith.ingest.errors import UnusableDataError
+    from trilith.ingest.stream.events import LiveSource
     from trilith.tools.report.outcome import outcome
 
     with StopOnSignal() as signals:
@@ -177,9 +177,10 @@ def _train(
             before = run.progress()
             predictions.check_resumed(before)
             progress, failure = _run_to_end(run, signals.stop)
+            may_grow = isinstance(plan.source, LiveSource) and not plan.source.is_live
             if progress.stopped:
                 reporter.notify(Routine(f"stopped by {signals.cause}"))
-            elif failure is None and plan.train.max_examples is None and _may_grow(plan.source):
+            elif failure is None and plan.train.max_examples is None and may_grow:
                 reporter.notify(
                     Routine(
                         "there are no more records yet; set source.follow: true to wait for new ones"
@@ -203,13 +204,6 @@ def _train(
                 )
             raise failure
         return signals.exit_code
-
-
-def _may_grow(source: Source) -> bool:
-    """Return whether the source may receive more records after this run has read to its current end."""
-    from trilith.ingest.stream.events import LiveSource
-
-    return isinstance(source, LiveSource) and not source.is_live
 
 
 def _run_to_end(

@@ -19,11 +19,9 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
     from trilith.base.arrays import F64
-    from trilith.demo.comparison import Second
     from trilith.demo.run import DemoResult
     from trilith.demo.site import TimedResponse
     from trilith.tools.report.run import Run
-    from trilith.worker.metrics.summary import MetricSummary
 
 # The p99 staleness that the demo should achieve on two cores.
 STALENESS_BAR_S = 2.0
@@ -118,38 +116,23 @@ def _outage(seen: DemoResult) -> tuple[Band, ...]:
 
 
 def _auc_plot(seen: DemoResult) -> Plot:
-    model, oracle = _by_second(seen, lambda metrics: metrics.auc)
-    return Plot.of(
-        "Progressive AUC against the oracle's",
+    caption = (
         "AUC of each second's examples, predicted before training on them. The oracle knows the true "
-        "click probability, so no model can beat it for long.",
-        LineChart(
-            "AUC by second, of the model and the oracle",
-            SINCE_START,
-            "AUC",
-            (oracle, model),
-            "{:.4f}",
-            bands=_last_quarter(seen),
-        ),
-        legend=(oracle, model),
+        "click probability, so no model can beat it for long."
     )
+    chart = _against_oracle(seen, "auc", "AUC", "AUC")
+    return Plot.of("Progressive AUC against the oracle's", caption, chart, legend=chart.series)
 
 
 def _log_loss_plot(seen: DemoResult) -> Plot:
-    model, oracle = _by_second(seen, lambda metrics: metrics.log_loss)
-    return Plot.of(
-        "Progressive log loss",
-        "Mean over each second's examples, natural logarithm; lower is better.",
-        LineChart(
-            "Log loss by second, of the model and the oracle",
-            SINCE_START,
-            "log loss",
-            (oracle, model),
-            "{:.4f}",
-            bands=_last_quarter(seen),
-        ),
-        legend=(oracle, model),
-    )
+    caption = "Mean over each second's examples, natural logarithm; lower is better."
+    chart = _against_oracle(seen, "log_loss", "Log loss", "log loss")
+    return Plot.of("Progressive log loss", caption, chart, legend=chart.series)
+
+
+def _against_oracle(seen: DemoResult, metric: str, name: str, y_label: str) -> LineChart:
+    label, lines = f"{name} by second, of the model and the oracle", _by_second(seen, metric)
+    return LineChart(label, SINCE_START, y_label, lines, "{:.4f}", bands=_last_quarter(seen))
 
 
 def _staleness_plot(seen: DemoResult) -> Plot:
@@ -211,7 +194,7 @@ def _latency_over_time_plot(answers: Sequence[TimedResponse]) -> Plot:
 
 
 def _calibration_plot(seen: DemoResult) -> Plot:
-    model, oracle = _by_second(seen, lambda metrics: metrics.calibration)
+    oracle, model = _by_second(seen, "calibration")
     return Plot.of(
         "Calibration",
         "Sum of predictions divided by clicks in each second. 1 is perfect; noise affects the oracle too.",
@@ -227,20 +210,14 @@ def _calibration_plot(seen: DemoResult) -> Plot:
     )
 
 
-def _by_second(
-    seen: DemoResult, of: Callable[[MetricSummary], float | None]
-) -> tuple[Series, Series]:
-    seconds = _full(seen.comparison.seconds)
+def _by_second(seen: DemoResult, metric: str) -> tuple[Series, Series]:
+    """Return the oracle's and the model's values of a MetricSummary attribute."""
+    most = max((second.examples for second in seen.comparison.seconds), default=0)
+    seconds = [second for second in seen.comparison.seconds if second.examples >= _THIN * most]
     times = [second.at_s for second in seconds]
-    return (
-        Series("model", times, [of(second.model.totals()) for second in seconds], 0),
-        Series("oracle", times, [of(second.oracle.totals()) for second in seconds], 1, dashed=True),
-    )
-
-
-def _full(seconds: Sequence[Second]) -> list[Second]:
-    most = max((second.examples for second in seconds), default=0)
-    return [second for second in seconds if second.examples >= _THIN * most]
+    oracle = [getattr(second.oracle.totals(), metric) for second in seconds]
+    model = [getattr(second.model.totals(), metric) for second in seconds]
+    return Series("oracle", times, oracle, 1, dashed=True), Series("model", times, model, 0)
 
 
 def _last_quarter(seen: DemoResult) -> tuple[Band, ...]:

@@ -22,8 +22,8 @@ if TYPE_CHECKING:
     from trilith.base.arrays import F64, I64
     from trilith.base.clock import Clock
 
-# The number of items that a visitor sees.
-SHOWN = 25
+# The numbers of items that a visit scores, and that the visitor sees.
+_CANDIDATES, SHOWN = 50, 25
 # The size limit of the evenly spaced sample of visits that the site keeps.
 _MOST_VISITS = 1_500
 # Splitmix64's step, 2^64 over the golden ratio.
@@ -136,12 +136,10 @@ class Site:
         seconds: float,
         speed: float,
         per_s: float = 500.0,
-        candidates: int = 50,
-        shown: int = SHOWN,
         delay_s: float = 20.0,
         one_time_share: float = 0.0,
     ) -> None:
-        """Set up the site. Up to `per_s` visits a second each score `candidates` items and show `shown`.
+        """Set up the site. Up to `per_s` visits a second each request a slate.
 
         `delay_s` is the mean event time from an impression to its click. `one_time_share` is the share of
         visits by users who never return.
@@ -156,8 +154,6 @@ class Site:
         self._taste = taste
         self._speed = speed
         self._interval_s = 1.0 / per_s
-        self._candidates = candidates
-        self._places = shown
         self._delay_us = delay_s * 1e6
         self._one_time_share = one_time_share
         self._one_time_users = count(_USERS)
@@ -199,14 +195,14 @@ class Site:
         user = np.array([int(self._rng.pareto(1.0) * 20) % _USERS])
         if self._rng.uniform() < self._one_time_share:
             user[0] = next(self._one_time_users)
-        places = self._rng.choice(_PLACES, self._candidates, replace=False)
+        places = self._rng.choice(_PLACES, _CANDIDATES, replace=False)
         items = self._taste.item_at(places, now_us)
         context = {name: int(one[0]) for name, one in self._taste.context(user).items()}
         columns = self._taste.attributes(items)
         rows = zip(*(one.tolist() for one in columns.values()), strict=True)
         requested = [dict(zip(columns, row, strict=True)) for row in rows]
         began_s = self._clock.monotonic_s()
-        response = self._client.predict(context, requested, places=self._places, event_ts_us=now_us)
+        response = self._client.predict(context, requested, places=SHOWN, event_ts_us=now_us)
         ended_s = self._clock.monotonic_s()
         self.answers.append(
             TimedResponse(ended_s - self._began_s, (ended_s - began_s) * 1e3, response.staleness_s)

@@ -22,6 +22,7 @@ def summarize(seen: DemoResult) -> dict[str, Number]:
     model, oracle = totals.model.totals(), totals.oracle.totals()
     quarter = seen.comparison.last_quarter()
     late, late_oracle = quarter.model.totals(), quarter.oracle.totals()
+    gap = None if late_oracle.auc is None or late.auc is None else late_oracle.auc - late.auc
     latencies = np.array([response.latency_ms for response in seen.answers])
     errors = sum(seen.errors.values())
     return {
@@ -33,7 +34,7 @@ def summarize(seen: DemoResult) -> dict[str, Number]:
         "oracle_auc": oracle.auc,
         "last_quarter_auc": late.auc,
         "last_quarter_oracle_auc": late_oracle.auc,
-        "last_quarter_auc_gap": _difference(late_oracle.auc, late.auc),
+        "last_quarter_auc_gap": gap,
         "log_loss": model.log_loss,
         "oracle_log_loss": oracle.log_loss,
         "normalized_entropy": model.normalized_entropy,
@@ -102,7 +103,3 @@ def _audit(seen: DemoResult) -> dict[str, Number]:
 
 def percentile(values: np.typing.NDArray[np.float64], percent: float) -> float | None:
     return float(np.percentile(values, percent)) if len(values) else None
-
-
-def _difference(one: Number, other: Number) -> float | None:
-    return None if one is None or other is None else one - other

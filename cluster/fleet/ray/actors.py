@@ -8,6 +8,7 @@ from functools import cache
 from typing import TYPE_CHECKING, Any
 
 import ray
+from ray.util.placement_group import get_placement_group
 from ray.util.scheduling_strategies import (
     NodeAffinitySchedulingStrategy,
     PlacementGroupSchedulingStrategy,
@@ -20,7 +21,7 @@ from trilith.cluster.fleet.ray.names import (
     coordinator_name,
     events_name,
 )
-from trilith.cluster.fleet.ray.placement import find_group, node_of
+from trilith.cluster.fleet.ray.placement import node_of
 from trilith.job.schema.operator_sections import ResourcesSection
 
 if TYPE_CHECKING:
@@ -49,7 +50,7 @@ def make_member(
 ) -> ActorHandle:
     """Get or create a named actor in a placement group's bundle. Raises ValueError if the group is missing."""
     strategy = PlacementGroupSchedulingStrategy(
-        placement_group=find_group(room), placement_group_bundle_index=bundle
+        placement_group=get_placement_group(room), placement_group_bundle_index=bundle
     )
     return _make(actor, args, needs, name, _THREADS, strategy)
 
@@ -65,7 +66,7 @@ def make_coordinator(
     name = coordinator_name(job)
     strategy: object
     if needs.memory_bytes or needs.custom:
-        strategy = PlacementGroupSchedulingStrategy(find_group(name), 0)
+        strategy = PlacementGroupSchedulingStrategy(get_placement_group(name), 0)
     else:
         needs = _NEXT_TO_NOTHING
         strategy = NodeAffinitySchedulingStrategy(node_of(name), soft=True)

@@ -9,13 +9,17 @@ from typing import TYPE_CHECKING, Any
 
 import ray
 from ray.exceptions import RayError
-from ray.util.placement_group import placement_group_table
 
 from trilith.base.errors import JobBusyError
 from trilith.cluster.fleet.ray.internals import autoscaler_report, free_by_node, is_autoscaler_v2
 from trilith.cluster.fleet.ray.names import belongs_to
 from trilith.cluster.fleet.ray.node_check import has_fixed_size
-from trilith.cluster.fleet.ray.placement import PlacementRequest, free_resources, summarized
+from trilith.cluster.fleet.ray.placement import (
+    PlacementRequest,
+    free_resources,
+    live_groups,
+    summarized,
+)
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Mapping, Sequence
@@ -98,9 +102,9 @@ def free_without(groups: Collection[str]) -> dict[str, dict[str, float]]:
     Ray reports free resources with a delay, so the result is capped by what all other groups leave.
     """
     own, others = defaultdict[str, Counter[str]](Counter), defaultdict[str, Counter[str]](Counter)
-    for group in placement_group_table().values():
+    for group in live_groups():
         held = own if group["name"] in groups else others
-        for number, bundle in group["bundles"].items() if group["state"] != "REMOVED" else ():
+        for number, bundle in group["bundles"].items():
             held[group["bundles_to_node_id"].get(number, "")].update(bundle)
     free = free_by_node()
     return {
@@ -215,12 +219,8 @@ def _held(
     held = defaultdict[str, Counter[str]](Counter)
     for node_id, bundle in beside:
         held[node_id].update(bundle)
-    for group in placement_group_table().values():
-        if (
-            group["state"] == "REMOVED"
-            or group["name"] in but
-            or not belongs_to(job, group["name"])
-        ):
+    for group in live_groups():
+        if group["name"] in but or not belongs_to(job, group["name"]):
             continue
         for number, bundle in group["bundles"].items():
             held[group["bundles_to_node_id"].get(number, "")].update(bundle)

@@ -123,7 +123,7 @@ def _dial(address: str, deadline_s: float) -> None:
         f"{host}:{port}", options=[("grpc.enable_http_proxy", 0)]
     ) as channel:
         try:
-            ping = channel.unary_unary(method, _plain, _plain)
+            ping = channel.unary_unary(method, bytes, bytes)
             ping(b"", timeout=deadline_s, wait_for_ready=True)
         except grpc.RpcError as error:
             code = getattr(error, "code", lambda: None)()
@@ -153,10 +153,6 @@ def _kind(address: str) -> str:
             "Ray's client server (port 10001 of the head); without ray://, use the head's port 6379"
         )
     return "the head of a Ray cluster (usually port 6379; from outside, use ray://HOST:10001)"
-
-
-def _plain(message: bytes) -> bytes:
-    return message
 
 
 def _first_line(error: Exception) -> str:

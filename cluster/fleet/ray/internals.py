@@ -243,12 +243,8 @@ def quiet_ray() -> Iterator[None]:
         yield
         return
     worker = import_module("ray._private.worker")
-    setattr(worker, name, _nowhere)
+    setattr(worker, name, lambda *_, **__: None)
     try:
         yield
     finally:
         setattr(worker, name, printer)
-
-
-def _nowhere(*_: object, **__: object) -> None:
-    return

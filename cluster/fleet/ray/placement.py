@@ -129,8 +129,7 @@ def replica_groups(job: str) -> dict[str, range]:
     """Return the job's existing replica groups by name, each with the replica numbers that it holds."""
     return {
         group["name"]: range(first, first + len(group["bundles"]))
-        for group in placement_group_table().values()
-        if group["state"] != "REMOVED"
+        for group in live_groups()
         if (first := first_replica_in(job, group["name"])) is not None
     }
 
@@ -139,8 +138,8 @@ def bundle_nodes(job: str) -> list[tuple[str, int, str]]:
     """Return the group's name, the index and the node ID of each reserved bundle of a job."""
     return [
         (group["name"], bundle, node)
-        for group in placement_group_table().values()
-        if group["state"] != "REMOVED" and belongs_to(job, group["name"])
+        for group in live_groups()
+        if belongs_to(job, group["name"])
         for bundle, node in group["bundles_to_node_id"].items()
         if node
     ]
@@ -151,8 +150,8 @@ def is_as_wanted(room: PlacementRequest) -> bool:
     return all(
         group["bundles"][0] == room.bundles[0]
         and (group["strategy"] == _STRATEGY["required"]) == (room.apart == "required")
-        for group in placement_group_table().values()
-        if group["name"] == room.name and group["state"] != "REMOVED"
+        for group in live_groups()
+        if group["name"] == room.name
     )
 
 
@@ -240,14 +239,9 @@ def _wait(
             waiting.pop(0)
 
 
-def find_group(name: str) -> PlacementGroup:
-    group: PlacementGroup = get_placement_group(name)
-    return group
-
-
 def node_of(room: str) -> str:
     """Return the ID of the node that holds a placement group's first bundle. Raises ValueError."""
-    node_id: str = placement_group_table(find_group(room))["bundles_to_node_id"][0]
+    node_id: str = placement_group_table(get_placement_group(room))["bundles_to_node_id"][0]
     return node_id
 
 
@@ -295,9 +289,10 @@ def resources_text(resources: Mapping[str, float]) -> str:
     return ", ".join(parts) or "nothing"
 
 
+def live_groups() -> list[dict[str, Any]]:
+    """Return Ray's records of the placement groups that have not been removed."""
+    return [group for group in placement_group_table().values() if group["state"] != "REMOVED"]
+
+
 def _names() -> set[str]:
-    return {
-        entry["name"]
-        for entry in placement_group_table().values()
-        if entry["state"] != "REMOVED" and entry["name"]
-    }
+    return {group["name"] for group in live_groups() if group["name"]}

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any, Generic, NamedTuple, TypeVar
 
 import ray
 from ray.exceptions import RayError, RayTaskError
+from ray.util.placement_group import get_placement_group
 from ray.util.scheduling_strategies import PlacementGroupSchedulingStrategy
 
 from trilith.base.allocator import trim_heap
@@ -21,7 +22,6 @@ from trilith.base.priority import run_behind_training
 from trilith.base.stopwatch import Stopwatch
 from trilith.cluster.fleet.ray.calls import error_line, raised
 from trilith.cluster.fleet.ray.names import shard_group_name
-from trilith.cluster.fleet.ray.placement import find_group
 from trilith.ps.store.identity import read_identity
 from trilith.ps.store.opening import open_location
 
@@ -134,7 +134,7 @@ class RayTasks:
         strategy: object = "SPREAD"
         if number == 1:
             with suppress(ValueError):
-                group = find_group(shard_group_name(self._job, task.shard))
+                group = get_placement_group(shard_group_name(self._job, task.shard))
                 strategy = PlacementGroupSchedulingStrategy(group)
         remote = _remote().options(name=f"{self._job}: {task}", scheduling_strategy=strategy)
         return _Attempt(task, number, remote.remote(expected, task), now_s)

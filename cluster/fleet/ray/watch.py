@@ -361,10 +361,11 @@ class ActorWatcher:
             self._end_process(member)
             return
         member.hello_call = member.begun_s = None
+        process: str = getattr(response, "identity", response).process
         with self._changed:
-            is_new = member.process != _process_of(response)
+            is_new = member.process != process
             member.greeting, member.fault, member.is_broken = response, None, False
-            member.process = _process_of(response)
+            member.process = process
             if is_new:
                 self._report()
         if member.missed_s is not None:
@@ -417,8 +418,3 @@ def _why_missed(member: WatchedActor, away_s: float) -> str:
         f"{what}, and has been down for {away_s:.0f} s; check that the cluster has capacity for it (ray "
         "status)"
     )
-
-
-def _process_of(greeting: Any) -> str:
-    process: str = getattr(greeting, "identity", greeting).process
-    return process

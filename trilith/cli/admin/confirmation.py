@@ -42,7 +42,12 @@ def run_confirmed(
             session.show(planned, lambda: text_of(planned))
             return
         session.notify(text_of(planned))
-        _request(question)
+        try:
+            confirmed = typer.confirm(question, err=True)
+        except typer.Abort:
+            confirmed = False
+        if not confirmed:
+            raise NotConfirmedError("nothing was done: the change was not confirmed")
     done = change(False)
     session.show(done, lambda: text_of(done))
 
@@ -50,12 +55,3 @@ def run_confirmed(
 def is_interactive() -> bool:
     """Return whether standard input is a terminal, so that the user can be prompted."""
     return sys.stdin.isatty()
-
-
-def _request(question: str) -> None:
-    try:
-        confirmed = typer.confirm(question, err=True)
-    except typer.Abort:
-        confirmed = False
-    if not confirmed:
-        raise NotConfirmedError("nothing was done: the change was not confirmed")

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
+from trilith.base import formatting
 from trilith.base.errors import SpecError
 from trilith.cli.admin.options import TableName, on_target
 from trilith.cli.admin.progress import progress
@@ -204,7 +205,17 @@ def _rows_rendered(rows: Sequence[InspectedRow]) -> Any:
         text=("table", "weights", "state"), times=("last seen", "expires"),
     )  # fmt: skip
     for row in rows:
-        table.add_row(*_cells(row))
+        table.add_row(
+            row.table,
+            screen.id_of(row),
+            "row" if row.present else "no row",
+            str(row.shard),
+            _instant(row.last_seen_s),
+            _instant(row.expires_s),
+            formatting.number(row.occurrences),
+            _floats(row.weights),
+            _floats(row.state),
+        )
     counted = {row.fid: f"{screen.id_of(row)}: {row.counted}" for row in rows if row.counted}
     if not counted:
         return table
@@ -214,21 +225,8 @@ def _rows_rendered(rows: Sequence[InspectedRow]) -> Any:
     return Group(table, Text("statistics from the stream", "bold"), *map(Text, counted.values()))
 
 
-def _cells(row: InspectedRow) -> list[str]:
-    from trilith.base import formatting
-    from trilith.cli.admin import screen
-
-    return [
-        row.table,
-        screen.id_of(row),
-        "row" if row.present else "no row",
-        str(row.shard),
-        formatting.instant(None if row.last_seen_s is None else row.last_seen_s * 1_000_000),
-        formatting.instant(None if row.expires_s is None else row.expires_s * 1_000_000),
-        formatting.number(row.occurrences),
-        _floats(row.weights),
-        _floats(row.state),
-    ]
+def _instant(at_s: int | None) -> str:
+    return formatting.instant(None if at_s is None else at_s * 1_000_000)
 
 
 def _floats(values: Sequence[float]) -> str:
@@ -241,16 +239,11 @@ def slots_rendered(slots: Sequence[InspectedSlot]) -> Any:
     from rich.console import Group
     from rich.text import Text
 
-    from trilith.base import formatting
-
     if not slots:
         return "no table has that slot"
     parts: list[Any] = []
     for slot in slots:
-        oldest, newest = (
-            formatting.instant(None if seen is None else seen * 1_000_000)
-            for seen in (slot.oldest_seen_s, slot.newest_seen_s)
-        )
+        oldest, newest = _instant(slot.oldest_seen_s), _instant(slot.newest_seen_s)
         parts.append(
             Text(f"slot {slot.slot} of {slot.table}", "bold").append(
                 f"  {slot.settings}; {slot.rows:,} rows, last seen from {oldest} to {newest}",
@@ -266,7 +259,6 @@ def _diff_rendered(report: CheckpointDiff) -> Any:
     from rich.console import Group
     from rich.text import Text
 
-    from trilith.base import formatting
     from trilith.cli.admin import screen
 
     title = Text(f"epoch {report.before_epoch} to {report.after_epoch}", "bold").append(

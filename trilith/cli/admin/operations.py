@@ -290,18 +290,12 @@ def expire(session: Session, yes: Yes = False, dry_run: DryRun = False) -> None:
     running = session.running() if dry_run else session.job()
 
     def change(is_dry_run: bool) -> dict[str, Any]:
-        if running is None:
-            with progress("counting expired rows"):
-                return {"dry_run": True, "rows_expired": session.store().count_expired()}
-        if is_dry_run:
-            with progress("counting expired rows"):
-                return {"dry_run": True, "rows_expired": dict(running.expire(dry_run=True))}
-        # For compatibility, this result has no dry_run member.
-        return {
-            "rows_expired": dict(
-                operate(running, operation_names.EXPIRE, "expiring", running.expire)
-            )
-        }
+        if running is not None and not is_dry_run:
+            freed = operate(running, operation_names.EXPIRE, "expiring", running.expire)
+            return {"rows_expired": dict(freed)}  # for compatibility, without a dry_run member
+        with progress("counting expired rows"):
+            rows = running.expire(dry_run=True) if running else session.store().count_expired()
+        return {"dry_run": True, "rows_expired": dict(rows)}
 
     asks = not yes and is_interactive()
     run_confirmed(session, change, _expire_text, "Free them?", yes=not asks, dry_run=dry_run)

@@ -75,7 +75,11 @@ class Session:
                     self._await_succession(step)
                     address = self.store().admin_address()
             if address is not None:
-                self._client = self._connect(address)
+                from trilith.cluster.admin.client import AdminClient
+
+                token, tls = self.access.token, self.access.tls
+                client = AdminClient(address, token=token, tls=tls, timeout_s=self.timeout_s)
+                self._client = self._stack.enter_context(client)
         return self._client
 
     def _await_succession(self, tell: Callable[[str], None]) -> None:
@@ -138,17 +142,6 @@ class Session:
                 f"store {url} is a local folder on {status.host}, where the job runs; run ps-admin there"
             )
         return url
-
-    def _connect(self, address: str) -> AdminClient:
-        from trilith.cluster.admin.client import AdminClient
-
-        client = AdminClient(
-            address,
-            token=self.access.token,
-            tls=self.access.tls,
-            timeout_s=self.timeout_s,
-        )
-        return self._stack.enter_context(client)
 
 
 def _plain(response: Any) -> Any:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import asdict
+from datetime import UTC, datetime
 from enum import StrEnum
 from functools import partial
 from pathlib import Path  # noqa: TC003  # typer reads it
@@ -77,7 +77,8 @@ def create(
       ps-admin snapshot create -t runs/clicks/store --json
     """
     job = session.running() if which is None else None
-    snapshot = name if name is not None else _name_of(SystemClock().now_us())
+    now = datetime.fromtimestamp(SystemClock().now_us() / 1e6, UTC)
+    snapshot = name if name is not None else now.strftime("at-%Y%m%dT%H%M%SZ")
     if job is None:
         with progress("making a checkpoint"):
             checkpoint = session.store().create_snapshot(snapshot, which)
@@ -101,8 +102,7 @@ def list_(session: Session) -> None:
     job = session.running()
     with progress("listing"):
         found = job.checkpoints() if job is not None else session.store().checkpoints()
-    response = {"checkpoints": [asdict(checkpoint) for checkpoint in found]}
-    session.show(response, lambda: _checkpoints_rendered(found))
+    session.show({"checkpoints": found}, lambda: _checkpoints_rendered(found))
 
 
 @snapshot_app.command("verify")
@@ -271,12 +271,6 @@ def delete(
             return session.store().delete_snapshot(name, dry_run=is_dry_run)
 
     run_confirmed(session, change, _deletion_text, "Delete it?", yes=yes, dry_run=dry_run)
-
-
-def _name_of(now_us: int) -> str:
-    from datetime import UTC, datetime
-
-    return datetime.fromtimestamp(now_us / 1e6, UTC).strftime("at-%Y%m%dT%H%M%SZ")
 
 
 def _snapshot_text(snapshot: str, checkpoint: Checkpoint) -> str:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import sys
-from dataclasses import asdict
 from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
@@ -81,7 +80,7 @@ def tables(session: Session) -> None:
     job = session.job()
     with progress("fetching the tables"):
         found = job.tables()
-    session.show({"tables": [asdict(table) for table in found]}, lambda: _rendered(found))
+    session.show({"tables": found}, lambda: _rendered(found))
 
 
 def _rendered(tables: Sequence[TableStatus]) -> Any:

@@ -7,7 +7,6 @@ import shlex
 import sys
 import time
 from contextlib import contextmanager, suppress
-from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from rich.columns import Columns
@@ -27,7 +26,7 @@ from trilith.worker.metrics.loop_figures import SOURCE_HEADINGS, source_rows
 from trilith.worker.metrics.worker_skew import WorkerSkew
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
+    from collections.abc import Callable, Iterator, Sequence
 
     from rich.console import RenderableType
     from rich.table import Table
@@ -55,11 +54,11 @@ def watch(job: AdminClient, first: JobStatus, interval_s: float) -> None:
     status = first
     with (
         suppress(KeyboardInterrupt),
-        _quit_key() as key,
+        _quit_key() as is_quit_pressed,
         Live(_frame(status, None), console=console(), screen=True, auto_refresh=False) as live,
     ):
         live.refresh()
-        while not key.pressed(interval_s):
+        while not is_quit_pressed(interval_s):
             try:
                 status, error = job.status(), None
             except (AdminUnreachableError, AdminTimeoutError) as failure:
@@ -277,36 +276,25 @@ def _guard_note(guard: GuardStatus, now_us: int, *, is_own_live: bool) -> Text:
     return note.append("\n  to publish anyway, run ps-admin resume publishing")
 
 
-@dataclass
-class _QuitKey:
-    """A listener for the quit key, q. If standard input is not a terminal, it only sleeps."""
+@contextmanager
+def _quit_key() -> Iterator[Callable[[float], bool | None]]:
+    """Yield a function that waits some seconds for the quit key, q. Without a terminal, it only sleeps."""
+    if not sys.stdin.isatty():
+        yield time.sleep
+        return
+    import select
+    import termios
+    import tty
 
-    on_terminal: bool
-
-    def pressed(self, timeout_s: float) -> bool:
-        if not self.on_terminal:
-            time.sleep(timeout_s)
-            return False
-        import select
-
-        ready, _, _ = select.select([sys.stdin], [], [], timeout_s)
-        if not ready:
+    def is_pressed(timeout_s: float) -> bool:
+        if not select.select([sys.stdin], [], [], timeout_s)[0]:
             return False
         keys = os.read(sys.stdin.fileno(), 64)
         return not keys or b"q" in keys.lower()
 
-
-@contextmanager
-def _quit_key() -> Iterator[_QuitKey]:
-    if not sys.stdin.isatty():
-        yield _QuitKey(on_terminal=False)
-        return
-    import termios
-    import tty
-
     before = termios.tcgetattr(sys.stdin)
     tty.setcbreak(sys.stdin)
     try:
-        yield _QuitKey(on_terminal=True)
+        yield is_pressed
     finally:
         termios.tcsetattr(sys.stdin, termios.TCSADRAIN, before)

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from dataclasses import asdict, dataclass
-from typing import TYPE_CHECKING, Any, Literal
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Literal
 
 from trilith.base import formatting
 from trilith.base.units import format_duration
@@ -65,9 +65,6 @@ class BacktestFindings:
     loss_name: str
     level: float
     methods: tuple[MethodFinding, ...]
-
-    def to_dict(self) -> dict[str, Any]:
-        return asdict(self)
 
 
 def findings(result: Backtest, notes: Sequence[str] = ()) -> BacktestFindings:

@@ -156,12 +156,8 @@ class BlockSums:
             good &= units > 0
         rows = places // self._records
         if not good.all():
-            scores, truth, rows, event_ts_us = (
-                scores[good],
-                truth[good],
-                rows[good],
-                event_ts_us[good],
-            )
+            scores, truth = scores[good], truth[good]
+            rows, event_ts_us = rows[good], event_ts_us[good]
             units = None if units is None else units[good]
         self._sums.add(scores, truth, rows, units)
         np.maximum.at(self._until_us, rows, event_ts_us)

@@ -16,7 +16,7 @@ from trilith.model.pipeline import Pipeline
 from trilith.tools.compare.early_stopping import TrialPruner
 from trilith.tools.compare.learners import learn_here
 from trilith.tools.compare.shared_batches import SharedTrialStream
-from trilith.tools.compare.trials import Trial
+from trilith.tools.compare.trials import Trial, TrialOutcome
 from trilith.worker.grain import trains_per_example
 from trilith.worker.waiting_folder import WaitingFolder
 
@@ -29,8 +29,6 @@ if TYPE_CHECKING:
     from trilith.tools.compare.blocks import Blocks
     from trilith.tools.compare.learner_processes import LearnerProcesses
     from trilith.tools.compare.trials import TrialProgress
-    from trilith.worker.metrics.progress import RunProgress
-    from trilith.worker.metrics.progressive import ProgressiveMetrics
 
 
 @dataclass(frozen=True, slots=True)
@@ -41,25 +39,16 @@ class TrialConfig:
     plan: Plan
 
 
-@dataclass(frozen=True, slots=True)
-class TrialResult:
+@dataclass(frozen=True)
+class TrialResult(TrialOutcome):
     """The result of training one job configuration (a trial) in a comparison.
 
-    learning_s: CPU seconds to predict, train and validate. reading_s: CPU seconds to read the shared stream.
     stopped_with: If this trial was stopped early, the loss sums of every trial then running, by trial number.
-    error: The error that ended the trial, if any.
     """
 
     name: str
     plan: Plan
-    progress: RunProgress
-    metrics: ProgressiveMetrics
-    digest: str | None
-    blocks: Blocks
-    learning_s: float
-    reading_s: float
-    stopped_with: Mapping[int, Blocks] | None = None
-    error: Exception | None = None
+    stopped_with: Mapping[int, Blocks] | None
 
 
 def training_only(plan: Plan) -> Plan:
@@ -114,14 +103,8 @@ def compare(
         TrialResult(
             name=one.name,
             plan=one.plan,
-            progress=learned[one.number].progress,
-            metrics=learned[one.number].metrics,
-            digest=learned[one.number].digest,
-            blocks=learned[one.number].blocks,
-            learning_s=learned[one.number].learning_s,
-            reading_s=learned[one.number].reading_s,
             stopped_with=race.stopped.get(one.number),
-            error=learned[one.number].error,
+            **vars(learned[one.number]),
         )
         for one in trials
     ]

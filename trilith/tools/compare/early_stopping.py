@@ -77,7 +77,7 @@ class TrialPruner:
     """
 
     def __init__(self, settings: int, *, keep_all: bool) -> None:
-        self.on_stop: Callable[[int], object] = _nobody
+        self.on_stop: Callable[[int], object] = lambda _: None
         self.stopped: dict[int, Mapping[int, Blocks]] = {}
         self._rule = None if keep_all else EarlyStopping()
         self._running = set(range(settings))
@@ -110,7 +110,3 @@ class TrialPruner:
                 self.stopped[number] = known
                 self._running.discard(number)
                 self.on_stop(number)
-
-
-def _nobody(number: int) -> None:
-    del number

@@ -46,11 +46,11 @@ from trilith.tools.compare.packed_batches import unpack
 from trilith.tools.compare.shared_batches import SharedBatches
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Mapping
+    from collections.abc import Iterator
 
     from trilith.tools.compare.blocks import Blocks
     from trilith.tools.compare.learner_messages import Learn
-    from trilith.tools.compare.trials import TrialOutcome, TrialProgress
+    from trilith.tools.compare.trials import TrialOutcome
     from trilith.worker.stream.preparation import Prepared
     from trilith.worker.stream.reader import StreamRequest
 
@@ -125,9 +125,6 @@ class _Learners:
     def end(self, number: int, *, at_end: bool) -> None:
         self._channel.send(TrialEnded(number, at_end))
 
-    def _report(self, looks: Mapping[int, TrialProgress]) -> None:
-        self._channel.send(ProgressReport(looks))
-
     def _learn(self) -> None:
         try:
             response = Parcel(Finished(self._learned()))
@@ -152,7 +149,7 @@ class _Learners:
             judge=self,
             clock=clock,
             hashed=self._task.hashed,
-            on_progress=self._report,
+            on_progress=lambda looks: self._channel.send(ProgressReport(looks)),
         )
         return {
             number: one if one.error is None else replace(one, error=portable(one.error))

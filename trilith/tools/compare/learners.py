@@ -131,7 +131,7 @@ class _Learner:
             clock=clock,
             serve=False,
             on_batch=self._count,
-            open_stream=shared.stream_for(follower),
+            open_stream=partial(shared.open_stream, follower),
         )
         self._thread = threading.Thread(target=self._learn, name=f"setting-{number}", daemon=True)
 

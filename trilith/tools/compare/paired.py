@@ -52,8 +52,8 @@ class Differences:
 
 def differences(one: Blocks, other: Blocks, *, level: float) -> Differences:
     """Return `one`'s metrics minus `other`'s on the same examples, with confidence intervals at `level`."""
-    metrics = zip(_without_each(one), _without_each(other), strict=True)
-    return Differences(*(_difference(mine, its, level) for mine, its in metrics))
+    metrics = _losses, _aucs, _calibrations
+    return Differences(*(_difference(metric(one), metric(other), level) for metric in metrics))
 
 
 def loss_difference(one: Blocks, other: Blocks, *, level: float) -> Difference | None:
@@ -85,10 +85,6 @@ def _difference(one: F64, other: F64, level: float) -> Difference | None:
     if n < _LEAST_BLOCKS or np.isnan(apart).any():
         return Difference(float(apart[0]), None)
     return Difference(float(apart[0]), margin_of(apart[1:], level=level))
-
-
-def _without_each(blocks: Blocks) -> tuple[F64, F64, F64]:
-    return _losses(blocks), _aucs(blocks), _calibrations(blocks)
 
 
 def _losses(blocks: Blocks) -> F64:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import threading
 from dataclasses import dataclass
-from functools import partial
 from typing import TYPE_CHECKING
 
 from trilith.base.clock import thread_cpu_s
@@ -23,7 +22,7 @@ if TYPE_CHECKING:
     from trilith.ingest.stream.events import EventChunk
     from trilith.job.plan import Plan
     from trilith.ps.stream import Positions
-    from trilith.worker.batch_loop import OpenStream, Passes
+    from trilith.worker.batch_loop import Passes
     from trilith.worker.stream.preparation import Prepared
 
     # Yields the requested batches of all passes, with None after each pass.
@@ -102,15 +101,12 @@ class SharedBatches:
         """CPU seconds spent on reading and preparing, for all models together."""
         return self._shared.spent_s
 
-    def stream_for(self, follower: int) -> OpenStream:
-        """Return the function with which one worker opens the stream."""
-        return partial(self._open, follower)
-
     def leave(self, follower: int) -> None:
         """Unregister a worker, so that the others do not wait for it."""
         self._shared.leave(follower)
 
-    def _open(self, follower: int, request: StreamRequest) -> Passes:
+    def open_stream(self, follower: int, request: StreamRequest) -> Passes:
+        """Open the stream for one worker."""
         has_begun = any(at for each in request.states for at in each.values())
         with self._opening:
             if self._partitions is None:

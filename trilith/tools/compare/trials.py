@@ -32,9 +32,13 @@ class TrialProgress:
     loss: float | None
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class TrialOutcome:
-    """A trial's outcome in its training process. See tools.compare.comparison.TrialResult for the fields."""
+    """A trial's outcome in its training process.
+
+    learning_s: CPU seconds to predict, train and validate. reading_s: CPU seconds to read the shared stream.
+    error: The error that ended the trial, if any.
+    """
 
     progress: RunProgress
     metrics: ProgressiveMetrics

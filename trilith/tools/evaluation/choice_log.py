@@ -64,15 +64,8 @@ class ChoiceColumns:
 
     @property
     def numbers(self) -> tuple[str, ...]:
-        named = (
-            self.reward,
-            self.propensity,
-            self.target,
-            self.place,
-            self.predicted,
-            self.expected,
-        )
-        return tuple(dict.fromkeys(one for one in named if isinstance(one, str)))
+        names = (name for option, name in self.by_option() if option != "--request")
+        return tuple(dict.fromkeys(names))
 
 
 class Coverage(NamedTuple):

@@ -103,15 +103,10 @@ def _batches(path: str) -> Iterator[pa.RecordBatch]:
 
     if Path(path).is_dir():
         stream = LogSource(Path(path), follow=False)
-        for partition in stream.partitions():
-            for chunk in stream.read(partition, 0):
-                if chunk.columns.num_rows:
-                    yield chunk.columns
-        return
-    for file in find_files(path):
-        for chunk in all_columns_reader(file).read(file, 0):
-            if chunk.columns.num_rows:
-                yield chunk.columns
+        reads = (stream.read(partition, 0) for partition in stream.partitions())
+    else:
+        reads = (all_columns_reader(file).read(file, 0) for file in find_files(path))
+    return (chunk.columns for chunks in reads for chunk in chunks if chunk.columns.num_rows)
 
 
 def _objects(path: str) -> Iterator[tuple[Row, list[Row]]] | None:

@@ -36,10 +36,6 @@ class PredictionWriter(Protocol):
         """Append rows."""
         ...
 
-    def close(self) -> None:
-        """Finish the file."""
-        ...
-
 
 class _CsvWriter:
     def __init__(self, file: TextIO, columns: Sequence[str]) -> None:
@@ -49,9 +45,6 @@ class _CsvWriter:
     def write(self, rows: Rows) -> None:
         lines = zip(*(map(_cell, values) for values in rows.values()), strict=True)
         self._file.writelines(",".join(cells) + "\n" for cells in lines)
-
-    def close(self) -> None:
-        pass
 
 
 def _cell(value: object) -> str:
@@ -72,9 +65,6 @@ class _JsonLinesWriter:
         for values in zip(*rows.values(), strict=True):
             found = dict(zip(self._columns, values, strict=True))
             self._file.write(json.dumps(found, ensure_ascii=False) + "\n")
-
-    def close(self) -> None:
-        pass
 
 
 class _ParquetWriter:
@@ -112,7 +102,7 @@ def prediction_file(name: str, columns: Mapping[str, pa.DataType]) -> Iterator[P
     try:
         with replacing(path) as unfinished:
             if path.suffix == ".parquet":
-                writer: PredictionWriter = _ParquetWriter(unfinished, columns)
+                writer = _ParquetWriter(unfinished, columns)
                 yield writer
                 writer.close()
             else:
