@@ -34,9 +34,8 @@ class JobPorts:
                 kind = AdminStartError if service == "admin" else ServerStartError
                 try:
                     if (host, port) in waited_at:
-                        waited_at.remove(
-                            (host, port)
-                        )  # so that a second key with this address is rejected
+                        # A second key with this address must be rejected.
+                        waited_at.remove((host, port))
                     else:
                         self._held[service].append(HeldPort(host, port))
                 except PortUnavailableError as error:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 from contextlib import nullcontext
+from dataclasses import asdict
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
@@ -16,14 +17,13 @@ from trilith.cli.report_file import NoReport, write_page
 
 if TYPE_CHECKING:
     import threading
-    from collections.abc import Callable, Sequence
+    from collections.abc import Sequence
     from contextlib import AbstractContextManager
 
     from trilith.cli.reporter import Reporter
     from trilith.tools.compare.comparison import TrialConfig, TrialResult
     from trilith.tools.compare.findings import Findings
     from trilith.tools.compare.learner_server import LearnerServer
-    from trilith.tools.compare.trials import TrialProgress
     from trilith.tools.report.page import DataTable
 
 # The interval between progress lines. A live panel is refreshed at every poll instead.
@@ -158,10 +158,12 @@ def side_by_side(
 ) -> list[TrialResult]:
     """Compile the kernels, then train all configurations on one stream. Without `server`, use this process."""
     from trilith.base.clock import SystemClock
+    from trilith.cli.reporter import PanelReporter
     from trilith.job.warmup import warm_up, warm_up_reading
     from trilith.tools.compare.comparison import compare as compare_settings
     from trilith.tools.compare.comparison import training_only
     from trilith.tools.compare.learner_processes import LearnerProcesses
+    from trilith.tools.compare.progress import ComparisonProgress
     from trilith.tools.compare.sent_stream import can_be_sent
 
     reporter.step("preparing the models")
@@ -174,25 +176,17 @@ def side_by_side(
     else:
         for plan in plans:
             warm_up(plan, duty="training")
+    every_s = 0.0 if isinstance(reporter, PanelReporter) else _LINE_EVERY_S
+    progress = ComparisonProgress(reporter.step, reporter.notify, SystemClock(), every_s)
     return compare_settings(
         settings,
         SystemClock(),
         stop,
         keep_all=keep_all,
         hashed=hashed,
-        on_progress=_progress_printer(reporter),
+        on_progress=progress.record,
         processes=learners,
     )
-
-
-def _progress_printer(reporter: Reporter) -> Callable[[Sequence[TrialProgress]], None]:
-    """Return a callback that prints progress, and warns once if memory runs low."""
-    from trilith.base.clock import SystemClock
-    from trilith.cli.reporter import PanelReporter
-    from trilith.tools.compare.progress import ComparisonProgress
-
-    every_s = 0.0 if isinstance(reporter, PanelReporter) else _LINE_EVERY_S
-    return ComparisonProgress(reporter.step, reporter.notify, SystemClock(), every_s).record
 
 
 def show(title: str, contenders: Sequence[TrialResult], found: Findings) -> None:
@@ -237,7 +231,7 @@ def _write_json(
                 "changes": {
                     ".".join(map(str, key)): value for key, value in changes[one.number].items()
                 },
-                "compared": one.to_dict(),
+                "compared": asdict(one),
                 "alone": outcome(run.plan.name, run.progress, run.metrics, run.digest),
             }
         )

@@ -14,7 +14,6 @@ from trilith.cli.terminal.access_options import Access, with_access  # typer rea
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
-    from pathlib import Path
 
     from trilith.job.model_spec import ModelSpec
     from trilith.job.plan import JobConfig
@@ -108,22 +107,18 @@ def explain(
         exit_codes(str(job_file), as_json=as_json),
         on_first_compile(lambda line: typer.echo(line, err=True)),
     ):
+        from trilith.job import load_job
+        from trilith.job.planner import configure
+        from trilith.job.schema.compatibility import require
+
+        job = load_job(job_file)
+        require(job.document, "explain")
+        plan = configure(job, store=store)
         if slot is not None:
-            _show_heaviest(_plan(job_file, store), slot, rows, epoch, as_json=as_json)
+            _show_heaviest(plan, slot, rows, epoch, as_json=as_json)
             return
-        plan = _plan(job_file, store)
         slate = _slate(plan, context or [], candidate or [], beside or [])
         _show_prediction(plan, slate, epoch, target, label, as_json=as_json, access=access)
-
-
-def _plan(job_file: Path, store: str | None) -> JobConfig:
-    from trilith.job import load_job
-    from trilith.job.planner import configure
-    from trilith.job.schema.compatibility import require
-
-    job = load_job(job_file)
-    require(job.document, "explain")
-    return configure(job, store=store)
 
 
 class _Slate(NamedTuple):

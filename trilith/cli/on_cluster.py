@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import signal
 from contextlib import contextmanager
-from typing import TYPE_CHECKING, Annotated, NamedTuple
+from typing import TYPE_CHECKING, Annotated, Any, NamedTuple
 
 import typer
 
@@ -34,38 +34,17 @@ Address = Annotated[
         rich_help_panel=_PANEL,
     ),
 ]
-Shards = Annotated[
-    int | None,
-    typer.Option(
-        min=1,
-        help="Number of parameter server shards. Overrides the job file.",
-        rich_help_panel=_PANEL,
-    ),
-]
-Standbys = Annotated[
-    int | None,
-    typer.Option(
-        min=0,
-        help="Number of hot standbys per shard. Overrides the job file.",
-        rich_help_panel=_PANEL,
-    ),
-]
-Workers = Annotated[
-    int | None,
-    typer.Option(
-        min=1,
-        help="Number of training processes. Overrides the job file.",
-        rich_help_panel=_PANEL,
-    ),
-]
-Replicas = Annotated[
-    int | None,
-    typer.Option(
-        min=0,
-        help="Number of prediction servers. Overrides the job file.",
-        rich_help_panel=_PANEL,
-    ),
-]
+
+
+def _count_option(what: str, *, least: int) -> Any:
+    text = f"Number of {what}. Overrides the job file."
+    return typer.Option(min=least, help=text, rich_help_panel=_PANEL)
+
+
+Shards = Annotated[int | None, _count_option("parameter server shards", least=1)]
+Standbys = Annotated[int | None, _count_option("hot standbys per shard", least=0)]
+Workers = Annotated[int | None, _count_option("training processes", least=1)]
+Replicas = Annotated[int | None, _count_option("prediction servers", least=0)]
 ShowLogs = Annotated[
     bool,
     typer.Option(

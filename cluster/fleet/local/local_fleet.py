@@ -30,7 +30,6 @@ if TYPE_CHECKING:
     from trilith.job.plan import Plan
     from trilith.ps.net.feed import Connect
     from trilith.ps.net.routing_table import Leader
-    from trilith.ps.shard.spec import ShardSpec
     from trilith.ps.store.tasks import RunTasks
     from trilith.ps.stream import Positions
     from trilith.serving.heartbeat import DesiredReplicaState, ReplicaCoordination, ReplicaHeartbeat
@@ -319,7 +318,7 @@ class LocalFleet:
             node=f"{self._node}, process {os.getpid()}",
             limits=self._limits,
             # The code that runs the job compiles the kernels and reports that step.
-            prepare=_nothing_to_compile,
+            prepare=lambda _: None,
         )
         server.address = name
         self._servers[name] = server
@@ -342,7 +341,3 @@ class _UntilClosed:
 
     def replica_heartbeat(self, heartbeat: ReplicaHeartbeat) -> DesiredReplicaState:
         return replace(self._coordinator.replica_heartbeat(heartbeat), stop=False)
-
-
-def _nothing_to_compile(spec: ShardSpec) -> None:
-    del spec

@@ -95,14 +95,8 @@ class JobActorFactory:
         return WorkingWorker, (self.job, self._known(), self.access, self._events_at, number)
 
     def replica(self, number: int) -> tuple[type, tuple[Any, ...]]:
-        return ServingReplica, (
-            self.job,
-            self._known(),
-            self.access,
-            self._events_at,
-            number,
-            self.run,
-        )
+        arguments = self.job, self._known(), self.access, self._events_at, number, self.run
+        return ServingReplica, arguments
 
     def make_events(self, place: EventsPlace) -> ActorHandle:
         """Get or create the Ray actor that runs the events service. Raises MachineGoneError."""

@@ -181,6 +181,7 @@ class CoordinatorActor:
         coordinator = running.coordinator
         ended = coordinator.is_finished
         progress, stages = self._recent_progress(running, ended=ended)
+        replicas = coordinator.job.members.replicas()
         return JobPoll(
             process=self._process,
             step=self._step,
@@ -188,8 +189,8 @@ class CoordinatorActor:
             progress=progress,
             ended=ended,
             failure=self._failure or _failure_of(coordinator),
-            serving=_addresses(coordinator),
-            http=tuple(one.http_url for one in coordinator.job.members.replicas() if one.http_url),
+            serving=tuple(beat.status.address for beat in replicas if beat.status.address),
+            http=tuple(beat.http_url for beat in replicas if beat.http_url),
             admin=running.admin_address,
             page=running.page_url,
             events=self._events_at,
@@ -393,11 +394,6 @@ class CoordinatorActor:
             self._said.append(message)
 
 
-def _addresses(coordinator: Coordinator) -> tuple[str, ...]:
-    heartbeats = coordinator.job.members.replicas()
-    return tuple(one.status.address for one in heartbeats if one.status.address)
-
-
 def _failure_of(coordinator: Coordinator) -> Exception | None:
     fatal = coordinator.job.lifecycle.replaced or coordinator.schedule.state_error
     if fatal is not None:
@@ -413,8 +409,6 @@ def _failure_of(coordinator: Coordinator) -> Exception | None:
 
 
 def _portable(error: Exception) -> Exception:
-    return (
-        error
-        if isinstance(error, TrilithError)
-        else RuntimeError(f"{type(error).__name__}: {error}")
-    )
+    if isinstance(error, TrilithError):
+        return error
+    return RuntimeError(f"{type(error).__name__}: {error}")

@@ -73,7 +73,7 @@ def variation(text: str) -> Variation:
     if not equals or not values.strip():
         raise _rejection(key, "has no values; list them as in model.dim=4,8")
     listed = parse_document(f"values: [{values}]", f"--vary {key}", Path.cwd(), os.environ)
-    found = tuple(dict.fromkeys(map(_frozen, listed.root["values"])))
+    found = tuple(dict.fromkeys(map(json.dumps, listed.root["values"])))
     return Variation(key, path, tuple(json.loads(each) for each in found))
 
 
@@ -211,10 +211,6 @@ def _short_names(paths: Sequence[KeyPath]) -> list[str]:
             length += 1
         found.append(".".join(map(str, path[-length:])))
     return found
-
-
-def _frozen(value: Any) -> str:
-    return json.dumps(value)
 
 
 def _text(value: Any) -> str:
