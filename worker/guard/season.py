@@ -58,7 +58,8 @@ class SeasonalBaseline:
         self._hours[hour, 0] = np.where(np.isnan(mean), row, later)
 
     def to_dict(self) -> dict[str, Any]:
-        return {name: pack(getattr(self, f"_{name}")) for name in ("recent", "hours", "newest")}
+        arrays = {"recent": self.recent, "hours": self._hours, "newest": self._newest}
+        return {name: pack(values) for name, values in arrays.items()}
 
     def load(self, state: Mapping[str, Any], saved: Bool | None = None) -> None:
         """Restore a result of to_dict(). See unpack() for `saved`. Raises KeyError or ValueError if invalid."""
