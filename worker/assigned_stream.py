@@ -16,8 +16,6 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
-import numpy as np
-
 from trilith.base.errors import NotLeadingError, ShardUnavailableError
 from trilith.ingest.sources.passes import LABELS, name_in_pass
 from trilith.model.assembly.assemble import select
@@ -233,8 +231,6 @@ def _uncounted(
     if probabilities is None or all(one.begin >= counted.get(one.partition, 0) for one in spans):
         return prepared, learned
     rows = prepared.records.rows_from(counted)
-    spoilers = None if learned.spoilers is None else np.flatnonzero(np.isin(rows, learned.spoilers))
-    sample = None if learned.retrieval is None else learned.retrieval.among(rows)
     return (
         replace(
             prepared,
@@ -242,7 +238,7 @@ def _uncounted(
             batch=select(prepared.batch, rows),
             replayed=0,
         ),
-        replace(learned, probabilities=probabilities[rows], spoilers=spoilers, retrieval=sample),
+        learned.select(rows),
     )
 
 

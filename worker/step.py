@@ -74,13 +74,17 @@ class BatchResult:
 
     def of_first(self, count: int) -> BatchResult:
         """Return the result for the first `count` examples of the batch."""
-        return BatchResult(
-            None if self.probabilities is None else self.probabilities[:count],
-            self.dropped,
-            None if self.spoilers is None else self.spoilers[self.spoilers < count],
-            self.gradients,
-            None if self.retrieval is None else self.retrieval.among(np.arange(count)),
-            unshrunk=None if self.unshrunk is None else self.unshrunk[:count],
+        return self.select(np.arange(count))
+
+    def select(self, rows: I64) -> BatchResult:
+        """Return the result for these examples of the batch, which are in ascending order."""
+        spoilers = self.spoilers
+        return replace(
+            self,
+            probabilities=None if self.probabilities is None else self.probabilities[rows],
+            spoilers=None if spoilers is None else np.flatnonzero(np.isin(rows, spoilers)),
+            retrieval=None if self.retrieval is None else self.retrieval.among(rows),
+            unshrunk=None if self.unshrunk is None else self.unshrunk[rows],
         )
 
 

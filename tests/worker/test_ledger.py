@@ -14,6 +14,7 @@ from hypothesis import strategies as st
 from tests.worker.learning import LonelyWorker, make_shard, prepared, records, spoilt
 from trilith.base.errors import TableFullError
 from trilith.ingest.sources.passes import name_in_pass
+from trilith.worker.assigned_stream import _uncounted
 from trilith.worker.errors import MetricsError
 from trilith.worker.ledger import Ledger
 from trilith.worker.metrics.progressive import MetricsSpec, ProgressiveMetrics
@@ -71,6 +72,15 @@ def test_records_that_a_restored_shard_gets_in_other_batches_are_counted_once(by
     assert worker.ledger.metrics.totals().examples == 79
     assert seen == [place for place in range(80) if place != 60]
     assert shards[0].positions() == {"p": 80}
+
+
+def test_a_partly_counted_batch_keeps_its_predictions_before_the_floor() -> None:
+    [batch] = prepared(records(30, 80))
+    values = np.linspace(0.1, 0.9, 50, dtype=np.float32)
+    batch, result = _uncounted(batch, BatchResult(values / 2, unshrunk=values), {"p": 50})
+    np.testing.assert_array_equal(result.unshrunk, values[20:])
+    np.testing.assert_array_equal(result.probabilities, values[20:] / 2)
+    assert LonelyWorker([make_shard()], by_example=False).ledger.record(batch, result) == 30
 
 
 @pytest.mark.parametrize("by_example", [False, True])
