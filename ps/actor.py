@@ -22,7 +22,7 @@ from trilith.ps.table.memory import rows_budget
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from trilith.base.rpc.tracing import TracingSection
+    from trilith.base.rpc.service_keys import TracingSection
     from trilith.ps.block.block import Cursor
     from trilith.ps.net.access import DataAccess
     from trilith.ps.server.port import SavedBlock

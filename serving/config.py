@@ -5,9 +5,14 @@ from dataclasses import replace
 from typing import Annotated, Any, Self
 
 from trilith.base.rpc.addresses import is_loopback
-from trilith.base.rpc.http_calls import IDLE_S
-from trilith.base.rpc.service_keys import ServiceTls, ServiceTokens, tls_key, tokens_key
-from trilith.base.rpc.tracing import TracingSection
+from trilith.base.rpc.service_keys import (
+    IDLE_S,
+    ServiceTls,
+    ServiceTokens,
+    TracingSection,
+    tls_key,
+    tokens_key,
+)
 from trilith.base.section import Address, Duration, Text, at_most, bounded, key, section
 from trilith.model.selection import SelectionRules
 from trilith.serving.errors import ConfigError

@@ -14,7 +14,6 @@ from trilith.ps.shard.alignment import Membership
 from trilith.ps.shard.handle import AligningShard
 from trilith.ps.stream import stage_of
 from trilith.worker.alignment import MAX_DRIFT_S, Alignment, LeftBehindError
-from trilith.worker.early_stopping import EarlyStopping
 from trilith.worker.learner_factory import LearnerFactory, WorkerSettings
 from trilith.worker.stream.reader import StreamRequest
 
@@ -26,6 +25,7 @@ if TYPE_CHECKING:
     from trilith.ps.client import RoutingClient
     from trilith.ps.stream import Positions
     from trilith.worker.assigned_stream import AssignedStream
+    from trilith.worker.early_stopping import EarlyStopping
     from trilith.worker.heartbeat import Assignment
     from trilith.worker.learners import Learner, Ready
     from trilith.worker.stages import Stages
@@ -87,6 +87,8 @@ class BatchLoop:
         is_live = all((stage := stage_of(name)) and stage[0] == "live" for name in own.partitions)
         if is_live or not self._settings.stops_early:
             return learn(interruption, only_uneven=only_uneven)
+        from trilith.worker.early_stopping import EarlyStopping
+
         stopping = EarlyStopping(stream, client, self._settings.passes)
         stopping.catch_up()
         try:

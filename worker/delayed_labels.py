@@ -31,11 +31,6 @@ if TYPE_CHECKING:
     from trilith.worker.stream.preparation import CountedExamples, Prepared
     from trilith.worker.waiting_folder import WaitingFolder
 
-NOT_SERVED = (
-    "its served features are missing, because the store's folder `waiting` was deleted or the job's "
-    "features changed while its label was waiting"
-)
-
 
 class DelayedLabels:
     """The steps that worker.enrichment adds for a replay with delayed labels (ADR 0096). Not thread-safe.

@@ -17,7 +17,6 @@ from trilith.model.features.rows import InputRows
 from trilith.model.recommender.retrieval_logs import logged_updates
 from trilith.ps.client import RoutingClient
 from trilith.ps.messages import StateUpdate
-from trilith.worker.delayed_labels import NOT_SERVED, DelayedLabels
 from trilith.worker.learners import ForwardingLearner, Ready
 from trilith.worker.step import BatchState, names_of
 
@@ -30,8 +29,14 @@ if TYPE_CHECKING:
     from trilith.model.features.enricher import Enricher
     from trilith.model.recommender.retrieval_logs import RetrievalLog
     from trilith.ps.merge_rules import MergeRule
+    from trilith.worker.delayed_labels import DelayedLabels
     from trilith.worker.learners import Learner, Outcome
     from trilith.worker.stream.preparation import CatalogUpdates, CountedExamples, Prepared
+
+NOT_SERVED = (
+    "its served features are missing, because the store's folder `waiting` was deleted or the job's "
+    "features changed while its label was waiting"
+)
 
 
 @dataclass

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, cast
 
 import numpy as np
 
@@ -12,16 +12,11 @@ from trilith.model.features.lookup import LookupBuilder
 from trilith.model.labeling.outliers import without_outliers
 from trilith.model.models.recommender import Recommending
 from trilith.worker.alignment import MAX_WAIT_S, AlignedLearner, Alignment
-from trilith.worker.delayed_labels import DelayedLabels
 from trilith.worker.enrichment import EnrichingLearner, LoggingLearner
 from trilith.worker.example_learners import example_learner, has_local_shard
-from trilith.worker.feed import ExposureLearner
 from trilith.worker.grain import Grain, trains_per_example
 from trilith.worker.heartbeat import BEAT_S, Assignment
 from trilith.worker.learners import BatchLearner, ready_batches
-from trilith.worker.pipeline import PipelinedLearner
-from trilith.worker.recommender_learner import RecommenderLearner
-from trilith.worker.retrieval_sampler import RetrievalSampler
 from trilith.worker.step import Compensation, labels_of, predicted
 
 if TYPE_CHECKING:
@@ -38,6 +33,7 @@ if TYPE_CHECKING:
     from trilith.worker.guard.settings import GuardSection
     from trilith.worker.learners import Learner, Ready
     from trilith.worker.metrics.spec import MetricsSpec
+    from trilith.worker.recommender_learner import RecommenderLearner
     from trilith.worker.retrieval_sampler import Recommends
     from trilith.worker.stages import Stages
     from trilith.worker.stream.preparation import Prepared
@@ -98,8 +94,11 @@ class LearnerFactory:
     ) -> None:
         self._model, self._layout, self._settings, self._stages = model, layout, settings, stages
         self.recommends = isinstance(model, Recommending)
-        make, k = settings.make_recommender, settings.metrics.ndcg_at
-        self._sampler = None if make is None else RetrievalSampler(make(), k)
+        self._sampler = None
+        if settings.make_recommender is not None:
+            from trilith.worker.retrieval_sampler import RetrievalSampler
+
+            self._sampler = RetrievalSampler(settings.make_recommender(), settings.metrics.ndcg_at)
         # Whether the current learner trains one example at a time.
         self._is_by_example = False
 
@@ -112,16 +111,20 @@ class LearnerFactory:
         """Return the learner for an assignment. Only one learner may be used at a time."""
         inner, enrichers = self._learner(client, own), self._settings.enrichers
         learner = inner if alignment is None else AlignedLearner(inner, alignment)
-        if isinstance(inner, RecommenderLearner):
-            learner = inner.planning(learner)
+        if self.recommends:
+            learner = cast("RecommenderLearner", inner).planning(learner)
         if self._sampler is not None:
             learner = self._sampler.sampling(learner, client)
         if self._settings.exposure is not None and not self.recommends:
+            from trilith.worker.feed import ExposureLearner
+
             learner = ExposureLearner(learner, client, self._settings.exposure, self._settings.item)
         if self._settings.logs:
             learner = LoggingLearner(learner, self._settings.logs)
         delayed = None
         if (waiting := self._settings.waiting) is not None:
+            from trilith.worker.delayed_labels import DelayedLabels
+
             delayed = DelayedLabels(self._model, client, self._layout, enrichers, waiting)
         lists_items = self._settings.item and not self.recommends
         if enrichers or lists_items or self._settings.learns_once or delayed is not None:
@@ -162,6 +165,8 @@ class LearnerFactory:
     def _learner(self, client: RoutingClient, own: Assignment) -> Learner:
         settings, stages, model = self._settings, self._stages, self._model
         if isinstance(model, Recommending):
+            from trilith.worker.recommender_learner import RecommenderLearner
+
             return RecommenderLearner(
                 model, client, own.generation, stages, settings.metrics.ndcg_at
             )
@@ -184,6 +189,8 @@ class LearnerFactory:
             )
         if settings.staleness == 0:
             return BatchLearner(model, client, own.generation, stages, compensation)
+        from trilith.worker.pipeline import PipelinedLearner
+
         return PipelinedLearner(
             model,
             client,

@@ -15,7 +15,6 @@ from trilith.model.assembly.assemble import select
 from trilith.model.recommender.impressions import CLICK, INPUTS
 from trilith.worker.counters import TrainingCounters
 from trilith.worker.errors import MetricsError
-from trilith.worker.metrics.earnings import columns_of
 from trilith.worker.metrics.heads import metrics_by_label
 from trilith.worker.state import PassProgress, WorkerState
 from trilith.worker.step import BatchResult
@@ -273,6 +272,8 @@ class Ledger:
 
     def _record_earnings(self, raw: MicroBatch) -> None:
         """Buffer the records of a closed loop that lie beyond the counted offsets."""
+        from trilith.worker.metrics.earnings import columns_of
+
         if any(one.begin < self.positions.get(one.partition, 0) for one in raw.spans):
             raw = raw.only(raw.rows_from(self.positions))
         wanted = {COUNTER, *columns_of(self._metrics.spec.loop)}

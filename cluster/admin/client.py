@@ -9,7 +9,8 @@ import grpc
 
 from trilith.base.contexts import Closing
 from trilith.base.rpc.addresses import explain_connection_failure, host_of, is_loopback
-from trilith.base.rpc.tls import Tls, open_channel
+from trilith.base.rpc.grpc_tls import open_channel
+from trilith.base.rpc.tls import Tls
 from trilith.base.rpc.tokens import ClientToken
 from trilith.cluster.admin import admin_pb2 as pb
 from trilith.cluster.admin import admin_pb2_grpc as pb_grpc

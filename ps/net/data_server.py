@@ -14,8 +14,8 @@ from trilith.base.clock import SystemClock
 from trilith.base.contexts import Running
 from trilith.base.errors import SpecError
 from trilith.base.rpc.addresses import join_host_port
+from trilith.base.rpc.grpc_tls import server_credentials
 from trilith.base.rpc.listening import allow_more_files, max_connections, why_unavailable
-from trilith.base.rpc.tls import server_credentials
 from trilith.ps.net.connection import SERVER_OPTIONS
 from trilith.ps.net.service import DataService
 from trilith.ps.net.stream_port import StreamPort

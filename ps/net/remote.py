@@ -19,9 +19,9 @@ from trilith.base.errors import (
     TokenRefusedError,
 )
 from trilith.base.rpc.addresses import host_of
+from trilith.base.rpc.grpc_tls import open_channel
 from trilith.base.rpc.listening import allow_more_files
 from trilith.base.rpc.metadata import credentials
-from trilith.base.rpc.tls import open_channel
 from trilith.ps.block.codec import decode_block
 from trilith.ps.net import connection, messages
 from trilith.ps.net.channel import Channel

@@ -9,7 +9,7 @@ import grpc
 from grpc_health.v1 import health_pb2, health_pb2_grpc
 
 from trilith.base.rpc.addresses import explain_connection_failure
-from trilith.base.rpc.tls import open_channel
+from trilith.base.rpc.grpc_tls import open_channel
 from trilith.serving import predict_pb2 as pb
 from trilith.serving import predict_pb2_grpc as pb_grpc
 from trilith.serving.client.receipt_sender import ReceiptSender

@@ -17,8 +17,8 @@ from trilith.base.backoff import RetryDelays
 from trilith.base.errors import SpecError
 from trilith.base.process_channel import Parcel, ProcessChannel
 from trilith.base.rpc.addresses import join_host_port
+from trilith.base.rpc.grpc_tls import server_credentials
 from trilith.base.rpc.listening import PortUnavailableError
-from trilith.base.rpc.tls import server_credentials
 from trilith.base.stopwatch import Stopwatch
 from trilith.serving.errors import ServerStartError
 from trilith.serving.multiprocess.child import ServingProcessSpec

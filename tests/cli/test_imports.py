@@ -1,4 +1,4 @@
-"""Commands import only the parts of Trilith that their job uses (ADR 0101)."""
+"""Commands and Model import only the parts of Trilith that their job uses (ADR 0101)."""
 
 import subprocess
 import sys
@@ -36,3 +36,17 @@ def test_a_command_leaves_out_what_it_does_not_use(tmp_path, arguments, used, un
     modules = set((tmp_path / "modules").read_text().splitlines())
     assert used in modules
     assert not modules.intersection(unused)
+
+
+def test_fitting_a_model_imports_neither_the_cluster_nor_grpc():
+    program = (
+        "import sys, trilith\n"
+        "clicks = {'item': ['lamp', 'chair'] * 500, 'click': [1, 0] * 500}\n"
+        "trilith.Model(label='click').fit(clicks)\n"
+        "print(*sys.modules)"
+    )
+    output = subprocess.check_output([sys.executable, "-c", program], text=True, timeout=240)
+    modules = set(output.split())
+    assert "trilith.engine.engine" in modules
+    assert not modules & {"trilith.cluster", "grpc"}
+    assert sum(name.partition(".")[0] == "trilith" for name in modules) <= 450

@@ -16,7 +16,8 @@ from tests.certificates import Authority, make_certificate
 from tests.e2e.jobs import job_text
 from tests.e2e.serving import serving
 from tests.ports import rejecting
-from trilith.base.rpc.tls import Tls, server_credentials
+from trilith.base.rpc.grpc_tls import server_credentials
+from trilith.base.rpc.tls import Tls
 from trilith.cli.app import app
 from trilith.job import parse_job
 from trilith.job.planner import resolve

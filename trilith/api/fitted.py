@@ -10,18 +10,13 @@ from typing import TYPE_CHECKING
 
 import pyarrow as pa
 
-from trilith.api import saved_model
 from trilith.api.blas_threads import one_blas_thread
 from trilith.api.errors import warn
 from trilith.api.frames import Frame
 from trilith.api.inferred_features import Guesses, undecided_columns
-from trilith.api.inline.choices import InlineChooser
-from trilith.api.inline.recommendations import InlineRecommender
-from trilith.api.inline.served_inputs import ServedInputs
-from trilith.api.inline.single_records import SingleRecords
-from trilith.api.input_data import FEW_ROWS, TableData, offsets_of
 from trilith.api.model_keys import job_of, with_tables_as_source
 from trilith.api.progress_line import progress_line
+from trilith.api.table_data import FEW_ROWS, TableData, offsets_of
 from trilith.base.clock import SystemClock
 from trilith.base.errors import SpecError, TrilithError
 from trilith.base.interrupts import deferred_interrupts
@@ -43,7 +38,11 @@ if TYPE_CHECKING:
     from collections.abc import Callable
     from pathlib import Path
 
-    from trilith.api.input_data import FileData
+    from trilith.api.file_data import FileData
+    from trilith.api.inline.choices import InlineChooser
+    from trilith.api.inline.recommendations import InlineRecommender
+    from trilith.api.inline.served_inputs import ServedInputs
+    from trilith.api.inline.single_records import SingleRecords
     from trilith.api.model_keys import Keys
     from trilith.ingest.stream.events import Source
     from trilith.job.schema.job_file import LoadedJob
@@ -72,8 +71,11 @@ class Fitted:
         self._undecided = undecided_columns(given, keys["features"])
         label, reader = engine.spec.examples.label, engine.spec.examples.impressions
         self.label = (getattr(label, "click", None) or label).columns[0]
-        names = () if reader is None else reader.inputs
-        self._served = ServedInputs(packed_name(names), len(names)) if names else None
+        self._served: ServedInputs | None = None
+        if reader is not None and reader.inputs:
+            from trilith.api.inline.served_inputs import ServedInputs
+
+            self._served = ServedInputs(packed_name(reader.inputs), len(reader.inputs))
         self._single: SingleRecords | None = None
         engine.ledger.warn = warn
         self.single_calls, self._warned = 0, set[str]()
@@ -86,8 +88,11 @@ class Fitted:
         """Return an untrained model. The kinds that the `given` keys lack are inferred from the data."""
         path = (given.get("base") or {}).get("job") or (given.get("init_from") or {}).get("store")
         earlier: Keys = {}
-        with suppress(TrilithError):  # planning reports it
-            earlier = saved_model.find(url_or_path(path, folder), None).keys if path else {}
+        if path:
+            from trilith.api import saved_model
+
+            with suppress(TrilithError):  # planning reports it
+                earlier = saved_model.find(url_or_path(path, folder), None).keys
         # A column keeps its role in an earlier bandit, whose weights depend on it.
         bandit = earlier.get("bandit") or {}
         for entry in earlier["features"] if bandit else ():
@@ -120,6 +125,8 @@ class Fitted:
     @property
     def single(self) -> SingleRecords:
         if self._single is None:
+            from trilith.api.inline.single_records import SingleRecords
+
             self._single = SingleRecords(self.engine)
         return self._single
 
@@ -129,10 +136,14 @@ class Fitted:
 
     @cached_property
     def recommender(self) -> InlineRecommender:
+        from trilith.api.inline.recommendations import InlineRecommender
+
         return InlineRecommender(self.engine, self.job.settings.serve, self._served)
 
     @cached_property
     def chooser(self) -> InlineChooser:
+        from trilith.api.inline.choices import InlineChooser
+
         return InlineChooser(self.engine, self.job.settings.serve)
 
     def flushed(self) -> Engine:

@@ -12,7 +12,6 @@ import numpy as np
 import pyarrow as pa
 
 from trilith.ingest.errors import RecordsError
-from trilith.ingest.events_service.python_records import values_column
 
 _ACCEPTED = "pass a pandas or Polars DataFrame, an Arrow table, a dict of columns, a list of records or a path"
 _PLAIN = frozenset({int, str, bool, type(None)})
@@ -125,6 +124,8 @@ def _length(name: str, column: Any) -> int:
 def _as_arrow(name: str, column: Any) -> Any:
     found = _converted_by_arrow(column)
     if found is None or _needs_plain_values(found.type):
+        from trilith.ingest.events_service.python_records import values_column
+
         values = column.to_pylist() if hasattr(column, "to_pylist") else column
         return values_column(name, [plain_value(one) for one in values])
     return found

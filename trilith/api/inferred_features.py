@@ -20,7 +20,6 @@ from trilith.model.labeling.labels import binary_labels
 from trilith.model.loss import LOSSES
 from trilith.tools.init.columns import Profile
 from trilith.tools.init.event_time import times_in
-from trilith.tools.init.exploration import describes
 from trilith.tools.init.features import UNSURE, infer_feature, other_role, typed_kind
 from trilith.tools.init.pairs import select_pairs
 
@@ -101,6 +100,8 @@ def with_kinds(
     if any("kind" not in one for one in entries) and (intercept := intercept_for(found)):
         found.append(intercept)
     if undecided := undecided_columns(keys, found):
+        from trilith.tools.init.exploration import describes
+
         columns = {entry["name"]: entry.get("column") or entry["name"] for entry in found}
         items: Any = None if lists else column_of(columns.get(keys["bandit"].get("item"), ""))
         for name, source in undecided.items():

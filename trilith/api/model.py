@@ -12,17 +12,12 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Self, TypeVar, cast
 
 import numpy as np
-import pyarrow as pa
-import yaml
 
-from trilith.api import saved_folder
 from trilith.api.blas_threads import one_blas_thread
 from trilith.api.errors import NotFittedError, warn
 from trilith.api.fitted import Fitted
 from trilith.api.frames import Frame, plain_value
-from trilith.api.inline import saving
-from trilith.api.inline.predictions import predicted
-from trilith.api.input_data import TableData, input_data
+from trilith.api.input_data import input_data
 from trilith.api.model_keys import (
     check_keys,
     is_recommender,
@@ -34,38 +29,30 @@ from trilith.api.model_keys import (
     with_tables_as_source,
 )
 from trilith.api.progress_line import progress_line
+from trilith.api.table_data import TableData
 from trilith.base.clock import SystemClock
 from trilith.base.errors import SpecError
 from trilith.ingest.errors import RecordsError
 from trilith.job.recipe.intercept import INTERCEPT
 from trilith.job.schema.problems import did_you_mean
 from trilith.job.spec_builder import build_spec
-from trilith.model.assembly.event_time import OffsetClock
-from trilith.serving.recommend.messages import recommend_request, similar_texts
-from trilith.tools.report.outcome import outcome
-from trilith.tools.report.page import render_page
-from trilith.tools.report.run import Run
-from trilith.tools.report.run_page import run_page
 from trilith.worker.metrics.verdict import verdict_on
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
 
+    import pyarrow as pa
+
+    from trilith.api.file_data import FileData
     from trilith.api.inline.recommendations import InlineRecommender
-    from trilith.api.input_data import FileData
     from trilith.api.model_keys import Keys
+    from trilith.api.model_report import ModelReport
     from trilith.base.arrays import F32
     from trilith.engine.engine import Engine
     from trilith.serving.exploration.policies import Explore, Slate
     from trilith.serving.recommend.messages import Recommendation, Where
     from trilith.serving.requests import FeatureValue
 
-# The members of `trilith train --json` that describe a run rather than a model.
-_OF_A_RUN = frozenset(
-    {"job", "recipe", "windows", "elapsed_s", "examples_before", "examples_per_s"}
-)
-# The metrics of parallel training, which the report of a Model leaves out.
-_OF_WORKERS = {"batches_dropped", "batches_behind", "gradient_delay", "event_time_spread_s"}
 _Method = TypeVar("_Method", bound="Callable[..., Any]")
 
 
@@ -167,6 +154,8 @@ class Model:
         A multi-task model returns one column for each label, and a model with `explode` one value for each
         item. A row with an invalid value gets NaN, with a DataWarning.
         """
+        from trilith.api.inline.predictions import predicted
+
         self._check_predicts()
         engine = self._engine("predict")
         opened = input_data(data, self._keys, self._folder)
@@ -267,6 +256,8 @@ class Model:
         Other kinds than "recommender" need `serve={"recommend": {"item": FEATURE}}`, and their first call
         after training reads all items. Raises BadRequestError for an invalid argument.
         """
+        from trilith.serving.recommend.messages import recommend_request
+
         recommender = self._recommender("recommend")
         if hasattr(user, "items") and all(isinstance(name, str) for name, _ in user.items()):
             context = _record(user)
@@ -303,6 +294,8 @@ class Model:
         page: str = "",
     ) -> Recommendation:
         """Return the k items most similar to one item or several. See recommend() and PredictClient.similar."""
+        from trilith.serving.recommend.messages import recommend_request, similar_texts
+
         recommender = self._recommender("similar")
         request = recommend_request(
             None if context is None else _record(context),
@@ -337,8 +330,7 @@ class Model:
 
         The keys are those of `trilith train --json`, such as auc, log_loss, rmse, hr@10 and verdict.
         """
-        found = self._outcome("metrics")
-        return {key: value for key, value in found.items() if key not in _OF_A_RUN}
+        return self._report("metrics").metrics()
 
     @property
     @_locked
@@ -348,18 +340,7 @@ class Model:
         `begin` and `end` are times, or record numbers if the model has no time. The window's length suits the
         first data, unless you pass `metrics={"window": "1d"}`. The latest 1,000 windows are kept.
         """
-        windows = self._outcome("history")["windows"]
-        clock = self._engine("history").spec.examples.event_time
-        kind: Any
-        step, kind = 1, pa.timestamp("us", "UTC")
-        if isinstance(clock, OffsetClock):
-            step, kind = clock.step_us, pa.int64()
-        bounds: dict[str, Any] = {
-            name: pa.array([one.pop(f"{name}_us") // step for one in windows], kind)
-            for name in ("begin", "end")
-        }
-        names = dict.fromkeys(name for one in windows for name in one)
-        return pa.table(bounds | {name: [one.get(name) for one in windows] for name in names})
+        return self._report("history").history()
 
     @property
     def settings(self) -> dict[str, Any]:
@@ -408,6 +389,8 @@ class Model:
         engine = self._engine("save")
         if "://" in os.fspath(folder):
             raise SpecError(f"save() writes a local folder; save there, and copy it to {folder}")
+        from trilith.api import saved_folder
+
         assert self._fitted is not None  # noqa: S101  # it has an engine
         path = Path(folder).expanduser()
         saved_folder.save(engine, self._fitted.job, path, self._services, overwrite=overwrite)
@@ -415,19 +398,7 @@ class Model:
     @_locked
     def report(self) -> str:
         """Return the model's report as an HTML page. A notebook shows it in place of the model."""
-        engine, found = self._engine("report"), self._outcome("report")
-        clock = engine.spec.examples.event_time
-        run = Run(
-            name=engine.spec.name,
-            metrics=engine.ledger.metrics,
-            final=engine.progress(),
-            history=(),
-            job_text=yaml.safe_dump(self.settings, sort_keys=False, default_flow_style=None),
-            record_us=clock.step_us if isinstance(clock, OffsetClock) else None,
-        )
-        shown = {key: found[key] for key in found if key not in _OF_A_RUN | _OF_WORKERS}
-        subtitle = f"{kind_of(self._keys)}, trained on {found['examples']:,} examples"
-        return render_page(run_page(run, shown, subtitle=subtitle))
+        return self._report("report").page(self.settings)
 
     @_locked
     def __repr__(self) -> str:
@@ -450,6 +421,8 @@ class Model:
 
     @_locked
     def __getstate__(self) -> dict[str, Any]:
+        from trilith.api.inline import saving
+
         fitted = self._fitted
         model = None if fitted is None else (fitted.keys, saving.copy_of(fitted.flushed()))
         return {
@@ -463,6 +436,8 @@ class Model:
         self._given, self._folder, self._fitted = state["given"], state["folder"], None
         self._services, self._lock, self._varies = state.get("services", ""), threading.RLock(), {}
         if state["model"] is not None:
+            from trilith.api.inline import saving
+
             keys, copy = state["model"]
             job = job_of(with_tables_as_source(keys), self._folder)
             engine = saving.from_copy(build_spec(job), copy, SystemClock())
@@ -497,11 +472,13 @@ class Model:
         if y is not None and is_recommender(self._given):
             require_keys(self._given, "argument y")
 
-    def _outcome(self, wanted: str) -> dict[str, Any]:
+    def _report(self, wanted: str) -> ModelReport:
+        from trilith.api.model_report import ModelReport
+
         engine = self._engine(wanted)
         if self._fitted is not None and self._fitted.single_calls:
             self._fitted.check_metrics()
-        return outcome(engine.spec.name, engine.progress(), engine.ledger.metrics, None)
+        return ModelReport(engine)
 
     def _opened(self, data: Any, y: Any, keys: Keys, shuffle: bool) -> TableData | FileData:
         self._check_label(y)

@@ -20,7 +20,6 @@ from trilith.job.model_recipe import recipe_facts
 from trilith.job.model_spec import ModelSpec
 from trilith.job.opening.stream import open_stream
 from trilith.job.plan import Plan
-from trilith.job.training_setup import training_setup
 from trilith.ps.client import RoutingClient
 from trilith.ps.shard.shard import Shard
 from trilith.ps.status import TableStats
@@ -29,9 +28,6 @@ from trilith.worker.assigned_stream import AssignedStream
 from trilith.worker.batch_loop import BatchLoop
 from trilith.worker.frozen_model import FrozenModel
 from trilith.worker.heartbeat import Assignment
-from trilith.worker.metrics.diagnosis import underperformance
-from trilith.worker.metrics.progress import RunProgress
-from trilith.worker.metrics.worker_skew import WorkerSkew
 from trilith.worker.quarantine import Quarantine
 from trilith.worker.stages import Stages
 
@@ -45,6 +41,7 @@ if TYPE_CHECKING:
     from trilith.serving.predict.predictor import Predictor
     from trilith.worker.batch_loop import Passes
     from trilith.worker.ledger import Ledger
+    from trilith.worker.metrics.progress import RunProgress
     from trilith.worker.state import WorkerState
     from trilith.worker.stream.preparation import Prepared
 
@@ -193,6 +190,11 @@ class Engine:
 
     def progress(self) -> RunProgress:
         """Return the model's counts and metrics, as at the end of a job's run."""
+        from trilith.job.training_setup import training_setup
+        from trilith.worker.metrics.diagnosis import underperformance
+        from trilith.worker.metrics.progress import RunProgress
+        from trilith.worker.metrics.worker_skew import WorkerSkew
+
         ledger, spec = self.ledger, self.spec
         total = ledger.metrics.totals()
         names = [table.name for table in self.shards[0].spec.tables if not table.is_state]

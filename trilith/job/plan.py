@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 
     import pyarrow as pa
 
-    from trilith.base.rpc.tracing import TracingSection
+    from trilith.base.rpc.service_keys import TracingSection
     from trilith.ingest.events_service.settings import EventsServiceSection
     from trilith.ingest.joiner.process import JoinPlan
     from trilith.ingest.stream.events import Source

@@ -25,14 +25,12 @@ from trilith.job.opening.runtime import (
     serve_section,
     store_section,
 )
-from trilith.job.opening.served import loop_of, served_scores
 from trilith.job.plan import AnyConfig, JobConfig, Plan
 from trilith.job.recipe.delay import check_waiting_folder
 from trilith.job.schema.compatibility import require
 from trilith.job.schema.document import ErrorLocations
 from trilith.job.schema.sources import CsvSource, TsvSource
 from trilith.job.spec_builder import JobSpecBuilder, build_spec, for_stream
-from trilith.worker.metrics.earnings import columns_of
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -128,6 +126,7 @@ def open_for_training(
     from trilith.ingest.sources.id_fields import IdColumns
     from trilith.job.opening.source import open_source
     from trilith.job.opening.stages import open_staged
+    from trilith.worker.metrics.earnings import columns_of
 
     needed, errors = source_columns(examples, train), ErrorLocations(job.document)
     optional = dict.fromkeys([*examples.optional_columns, *columns_of(train.metrics.loop)])
@@ -151,10 +150,13 @@ def _assembled(
     builder = JobSpecBuilder.of(
         job, shards=shards, base=options.get("base"), is_local=spread is None
     )
-    if reads_own_source:
-        builder = replace(builder, served=served_scores(job, builder.train.metrics, follow=follow))
-    spec = builder.new_spec(sample)
-    if reads_own_source:
+    if not reads_own_source or settings.join is None:
+        spec = builder.new_spec(sample)
+    else:
+        from trilith.job.opening.served import loop_of, served_scores
+
+        served = served_scores(job, builder.train.metrics, follow=follow)
+        spec = replace(builder, served=served).new_spec(sample)
         metrics = replace(spec.train.metrics, loop=loop_of(job, spec.examples.features.recommended))
         spec = replace(spec, train=replace(spec.train, metrics=metrics))
     store = store_section(job, errors, options.get("store"))

@@ -16,7 +16,6 @@ from trilith.model.batch import Gradients, Inputs
 from trilith.model.features import FeatureLayout
 from trilith.model.labeling.outliers import extremes_shapes
 from trilith.model.model import LayeredModel
-from trilith.model.models.bfloat16 import training_products
 from trilith.model.models.linear import LINEAR
 from trilith.model.models.scratch import SavedForward
 from trilith.model.products import FLOAT32, Products
@@ -113,6 +112,10 @@ class Pipeline:
     @cached_property
     def _training_products(self) -> Products:
         """The matrix products of training. The process that trains chooses them for its own CPU."""
+        if self.spec.precision == "float32":
+            return FLOAT32
+        from trilith.model.models.bfloat16 import training_products
+
         return training_products(self.spec.precision)
 
     def dense_shapes(self) -> Mapping[str, DenseShape]:

@@ -10,14 +10,12 @@ import numpy as np
 
 from trilith.model.features.slates import SLATE_REACH
 from trilith.worker.errors import MetricsError
-from trilith.worker.metrics.earnings import Earnings
 from trilith.worker.metrics.freshness import FreshnessMetrics
 from trilith.worker.metrics.groups import GroupedSums, encode
 from trilith.worker.metrics.number_sums import NumberSums
 from trilith.worker.metrics.popularity import RULES, Popularity
 from trilith.worker.metrics.ranking import NO_IMPRESSION, NO_WINDOW, RankingMetrics, impression_keys
 from trilith.worker.metrics.repeats import Repeats
-from trilith.worker.metrics.retrieval import RetrievalMetrics
 from trilith.worker.metrics.running_rate import RunningRate
 from trilith.worker.metrics.spec import MetricsSpec
 from trilith.worker.metrics.summary import PlainOrder
@@ -28,8 +26,10 @@ if TYPE_CHECKING:
     from collections.abc import Mapping
 
     from trilith.base.arrays import F32, F64, I64, U64
+    from trilith.worker.metrics.earnings import Earnings
     from trilith.worker.metrics.freshness import Freshness
     from trilith.worker.metrics.groups import GroupKeys
+    from trilith.worker.metrics.retrieval import RetrievalMetrics
     from trilith.worker.metrics.summary import MetricSummary, RankingSummary, WindowSummary
 
 _FIRST = np.zeros(1, np.int64)
@@ -69,7 +69,11 @@ class ProgressiveMetrics:
         self._popularity = Popularity() if is_compared else None
         self._freshness = self._new_freshness()
         self.retrieval = self._new_retrieval()
-        self.earnings = None if self.spec.loop is None else Earnings(self.spec.loop)
+        self.earnings: Earnings | None = None
+        if self.spec.loop is not None:
+            from trilith.worker.metrics.earnings import Earnings
+
+            self.earnings = Earnings(self.spec.loop)
 
     @property
     def is_empty(self) -> bool:
@@ -80,6 +84,8 @@ class ProgressiveMetrics:
     def _new_retrieval(self) -> RetrievalMetrics | None:
         if self.spec.top_k is None:
             return None
+        from trilith.worker.metrics.retrieval import RetrievalMetrics
+
         return RetrievalMetrics(self.spec.top_k, self._window_us, self.spec.keep_windows)
 
     def _new_freshness(self) -> FreshnessMetrics | None:

@@ -9,7 +9,6 @@ from typing import TYPE_CHECKING, Any
 from trilith.base import formatting
 from trilith.base.units import format_duration
 from trilith.worker.metrics.heads import metrics_by_label
-from trilith.worker.metrics.loop_diagnosis import judge_loop
 from trilith.worker.metrics.summary import together
 
 if TYPE_CHECKING:
@@ -131,6 +130,8 @@ def verdict_on(metrics: ProgressiveMetrics) -> Verdict:
     model = _of_model(metrics)
     if metrics.earnings is None or not metrics.earnings.periods():
         return model
+    from trilith.worker.metrics.loop_diagnosis import judge_loop
+
     good, text = judge_loop(metrics.earnings)
     if good is False and model.good:
         return Verdict(False, text)

@@ -14,7 +14,8 @@ from trilith.base.clock import SystemClock
 from trilith.base.errors import SpecError
 from trilith.base.rpc.certificates import make_shared, to_own_server
 from trilith.base.rpc.grpc_server import GrpcServer, GrpcSettings
-from trilith.base.rpc.tls import Tls, open_channel, server_credentials
+from trilith.base.rpc.grpc_tls import open_channel, server_credentials
+from trilith.base.rpc.tls import Tls
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

@@ -13,8 +13,8 @@ from tests.ps.shards import make_push
 from trilith.base.clock import SystemClock
 from trilith.base.errors import NotLeadingError
 from trilith.base.rpc.addresses import host_of
+from trilith.base.rpc.grpc_tls import open_channel
 from trilith.base.rpc.metadata import credentials
-from trilith.base.rpc.tls import open_channel
 from trilith.ps.block.block import Cursor
 from trilith.ps.block.log import BlockLog
 from trilith.ps.net import connection, messages

@@ -17,7 +17,8 @@ from opentelemetry.trace import SpanKind, StatusCode
 from tests.serving.world import CONTEXT, DEADLINE_S, TWO, World
 from trilith.base.errors import SpecError
 from trilith.base.rpc import tracing
-from trilith.base.rpc.tracing import TracingSection, server_tracing, start_tracing, traced
+from trilith.base.rpc.service_keys import TracingSection
+from trilith.base.rpc.tracing import server_tracing, start_tracing, traced
 from trilith.serving.client import PredictClient
 from trilith.serving.errors import PredictError
 

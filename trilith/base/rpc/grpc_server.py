@@ -15,6 +15,7 @@ from trilith.base.clock import SystemClock
 from trilith.base.errors import SpecError
 from trilith.base.rpc.addresses import join_host_port
 from trilith.base.rpc.call_threads import CallThreads
+from trilith.base.rpc.grpc_tls import server_credentials
 from trilith.base.rpc.health import Health
 from trilith.base.rpc.intake import Intake
 from trilith.base.rpc.listening import (
@@ -25,7 +26,6 @@ from trilith.base.rpc.listening import (
     why_unavailable,
 )
 from trilith.base.rpc.slow_clients import MOMENT_S
-from trilith.base.rpc.tls import server_credentials
 from trilith.base.rpc.tokens import Tokens
 from trilith.base.rpc.tracing import server_tracing
 

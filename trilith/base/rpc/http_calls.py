@@ -11,6 +11,7 @@ import msgspec
 
 from trilith.base.errors import PsError
 from trilith.base.rpc import json_bodies
+from trilith.base.rpc.service_keys import IDLE_S
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -20,9 +21,6 @@ if TYPE_CHECKING:
 
 _Request = TypeVar("_Request")
 
-# The default idle timeout of a connection. A load balancer must close first, or it sends requests into a
-# closing connection. Google's load balancer waits 600 s.
-IDLE_S = 620.0
 
 # Number types for requests and responses. Without a format, OpenAPI generators use 32 bits.
 Int64 = Annotated[int, msgspec.Meta(extra_json_schema={"format": "int64"})]

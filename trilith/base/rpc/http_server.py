@@ -18,12 +18,13 @@ import msgspec
 from trilith.base.errors import SpecError
 from trilith.base.rpc import web
 from trilith.base.rpc.addresses import join_host_port
-from trilith.base.rpc.http_calls import IDLE_S, Failure, Fault, HttpError
+from trilith.base.rpc.http_calls import Failure, Fault, HttpError
 from trilith.base.rpc.http_connections import Certificates, HttpConnections
 from trilith.base.rpc.http_intake import TIMEOUT_HEADER, HttpIntake
 from trilith.base.rpc.listening import PortUnavailableError, listeners, max_connections
 from trilith.base.rpc.metadata import shortened
 from trilith.base.rpc.openapi import ALIVE, DOCUMENT, READY, Status, openapi_document
+from trilith.base.rpc.service_keys import IDLE_S
 
 if TYPE_CHECKING:
     import socket

@@ -1,10 +1,14 @@
-"""The job-file keys for TLS and tokens, shared by the serve, events, admin and status_page sections."""
+"""The job-file keys for TLS, tokens and tracing, which all services share."""
 
 from typing import Annotated, Any
 
 from trilith.base.rpc.tls import Tls
 from trilith.base.rpc.tokens import TokenSource
 from trilith.base.section import RatePerS, Text, bounded, key, section, written_as
+
+# The default idle timeout of a connection. A load balancer must close first, or it sends requests into a
+# closing connection. Google's load balancer waits 600 s.
+IDLE_S = 620.0
 
 
 @section
@@ -51,6 +55,25 @@ class TokenSection:
         "Whether the token may only send feedback and report shown items. Valid only in `events.tokens`.",
         True,
         default=False,
+    )
+
+
+@section
+class TracingSection:
+    """OpenTelemetry tracing of calls between processes. This needs the `tracing` extra."""
+
+    endpoint: str = key(
+        "URL of an OpenTelemetry collector that accepts OTLP over gRPC.",
+        "http://127.0.0.1:4317",
+        pattern=r"^https?://[^\s/]+$",
+    )
+    share: float = key(
+        "Fraction of the traces starting in the job to sample. Traces that start in a client follow "
+        "the client's sampling decision.",
+        1.0,
+        ge=0,
+        le=1,
+        default=0.01,
     )
 
 

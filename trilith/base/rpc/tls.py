@@ -1,29 +1,20 @@
-"""TLS settings for Trilith's servers and clients.
-
-A gRPC server reloads changed files at the next connection, and keeps the old ones while the new ones do not
-match, such as midway through a copy. A client reads its files once, when it connects.
-"""
+"""TLS settings for Trilith's servers and clients."""
 
 from __future__ import annotations
 
 import os
 import ssl
-import threading
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
 from tempfile import TemporaryFile
-from typing import TYPE_CHECKING, Any
-
-import grpc
+from typing import TYPE_CHECKING
 
 from trilith.base.errors import SpecError
-from trilith.base.rpc.tracing import traced
 from trilith.base.system import has_memory_files, memory_file
-from trilith.base.watched_files import WatchedFiles
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
+    from collections.abc import Iterator
 
 # The contents or the path of a PEM file.
 Pem = bytes | Path
@@ -47,49 +38,6 @@ class Tls:
     def __post_init__(self) -> None:
         if (self.cert is None) != (self.key is None):
             raise SpecError("only one of the TLS certificate and key was given; provide both")
-
-
-def server_credentials(tls: Tls) -> grpc.ServerCredentials:
-    """Return gRPC server credentials. Raises SpecError if the certificate is missing or unreadable."""
-    if tls.cert is None or tls.key is None:
-        raise SpecError("a TLS server needs a certificate and its key; provide both")
-    given = [tls.cert, tls.key] if tls.ca is None else [tls.cert, tls.key, tls.ca]
-    files = WatchedFiles([one for one in given if isinstance(one, Path)])
-    reading = threading.Lock()
-
-    def read() -> Any:
-        contents = iter(files.read())
-        pem = [next(contents) if isinstance(one, Path) else one for one in given]
-        authorities = pem[2] if len(pem) > 2 else None
-        return grpc.ssl_server_certificate_configuration([(pem[1], pem[0])], authorities)
-
-    def read_again() -> Any:
-        """Return the reloaded certificate if its files have changed, or None to keep the current one."""
-        with reading:
-            return read() if files.have_changed() else None
-
-    return grpc.dynamic_ssl_server_credentials(
-        _readable(read), read_again, require_client_authentication=tls.ca is not None
-    )
-
-
-def open_channel(
-    target: str, tls: Tls | None, options: Sequence[tuple[str, Any]] = ()
-) -> grpc.Channel:
-    """Open a lazily connecting channel to host:port, which is unencrypted if `tls` is None.
-
-    Raises SpecError if a TLS file cannot be read.
-    """
-    if tls is None:
-        return traced(grpc.insecure_channel(target, options))
-    ca, key, cert = (
-        _readable(one.read_bytes) if isinstance(one, Path) else one
-        for one in (tls.ca, tls.key, tls.cert)
-    )
-    if tls.server_name is not None:
-        options = (*options, ("grpc.ssl_target_name_override", tls.server_name))
-    credentials = grpc.ssl_channel_credentials(ca, key, cert)
-    return traced(grpc.secure_channel(target, credentials, options))
 
 
 def ssl_context(tls: Tls, *, is_server: bool) -> ssl.SSLContext:
@@ -116,10 +64,3 @@ def _path_of(pem: Pem) -> Iterator[str]:
         file.write(pem.read_bytes() if isinstance(pem, Path) else pem)
         file.seek(0)
         yield f"/dev/fd/{file.fileno()}"
-
-
-def _readable(read: Any) -> Any:
-    try:
-        return read()
-    except OSError as error:
-        raise SpecError(f"cannot read {error.filename} ({error.strerror})") from error

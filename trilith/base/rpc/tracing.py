@@ -14,36 +14,18 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import grpc
 
 from trilith.base.errors import SpecError
-from trilith.base.section import key, section
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
     from opentelemetry.trace import Span, Tracer, TracerProvider
 
+    from trilith.base.rpc.service_keys import TracingSection
+
 _FLUSH_MS = 1_000
 _OURS = "/trilith."
 _CODE_NAMES = {code.value[0]: code.name for code in grpc.StatusCode}
 _starting = threading.Lock()
-
-
-@section
-class TracingSection:
-    """OpenTelemetry tracing of calls between processes. This needs the `tracing` extra."""
-
-    endpoint: str = key(
-        "URL of an OpenTelemetry collector that accepts OTLP over gRPC.",
-        "http://127.0.0.1:4317",
-        pattern=r"^https?://[^\s/]+$",
-    )
-    share: float = key(
-        "Fraction of the traces starting in the job to sample. Traces that start in a client follow "
-        "the client's sampling decision.",
-        1.0,
-        ge=0,
-        le=1,
-        default=0.01,
-    )
 
 
 def start_tracing(spec: TracingSection | None, job: str) -> None:

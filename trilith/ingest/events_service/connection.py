@@ -7,8 +7,8 @@ from typing import TYPE_CHECKING, Any
 import grpc
 
 from trilith.base.rpc.addresses import explain_connection_failure
+from trilith.base.rpc.grpc_tls import open_channel
 from trilith.base.rpc.metadata import RETRY_KEY
-from trilith.base.rpc.tls import open_channel
 from trilith.base.rpc.tokens import ClientToken
 
 if TYPE_CHECKING:

@@ -15,7 +15,6 @@ import numpy as np
 import pyarrow as pa
 
 from trilith.ingest.arrow import arrow_array, encoded
-from trilith.ingest.joiner.segments import Segments
 from trilith.ingest.stream.events import DEFAULT_CHUNK_ROWS, INTERNAL
 
 if TYPE_CHECKING:
@@ -66,6 +65,8 @@ class WaitingRecords:
     """Records that wait for their labels, in memory or in a temporary folder. Not thread-safe."""
 
     def __init__(self) -> None:
+        from trilith.ingest.joiner.segments import Segments
+
         self._segments = Segments(self._load)
         self._runs: list[_Run] = []
         self._resources = ExitStack()

@@ -12,7 +12,6 @@ import pyarrow as pa
 from trilith.base.section import Count, Duration, RatePerS, bounded, key, section, tag_key
 from trilith.ingest.arrow import arrow_array, list_array, where
 from trilith.ingest.errors import CutShortError, SourceError, SourceSpecError
-from trilith.ingest.kernels.clicks import ID_STRIDE, MAX_LISTED, make_clicks, make_wide_clicks
 from trilith.ingest.stream.events import DEFAULT_CHUNK_ROWS, EventChunk, RejectedRecord
 from trilith.ps.stream import Span
 
@@ -118,6 +117,8 @@ class ClickStreamSpec(_StreamSpec):
     tags: int = 100
 
     def __post_init__(self) -> None:
+        from trilith.ingest.kernels.clicks import ID_STRIDE
+
         counts = ("partitions", "users", "items", "segments", "devices", "categories", "tags")
         for name in counts:
             if not 1 <= getattr(self, name) < ID_STRIDE:
@@ -221,6 +222,8 @@ class SyntheticClicks(_SyntheticSource[ClickStreamSpec]):
         super().__init__(spec or ClickStreamSpec(), chunk_rows)
 
     def _chunk(self, partition: str, number: int, begin: int, end: int) -> EventChunk:
+        from trilith.ingest.kernels.clicks import MAX_LISTED, make_clicks
+
         spec = self.spec
         n = end - begin
         integers = np.empty((len(_INTEGER_COLUMNS), n), np.int64)
@@ -279,6 +282,8 @@ class WideSyntheticClicks(_SyntheticSource[WideStreamSpec]):
         super().__init__(spec or WideStreamSpec(), chunk_rows)
 
     def _chunk(self, partition: str, number: int, begin: int, end: int) -> EventChunk:
+        from trilith.ingest.kernels.clicks import make_wide_clicks
+
         spec = self.spec
         n = end - begin
         indices = np.arange(begin, end) * spec.partitions + number

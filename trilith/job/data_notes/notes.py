@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from trilith.ingest.sources.unrelated_files import note_of
 from trilith.job.data_notes import ids, labels, order, repeats, shared_users, slates, texts, times
 from trilith.job.data_notes.preview import DataPreview, first_records
 from trilith.job.opening.feedback import missing_join
@@ -22,6 +21,10 @@ _USUAL_PAUSE_S: float = JoinSection.model_fields["idle"].default
 
 
 def _renamed_columns(poll: DataPreview) -> Iterable[str]:
+    if not poll.heads:
+        return ()
+    from trilith.ingest.sources.unrelated_files import note_of
+
     return dict.fromkeys(filter(None, map(note_of, poll.heads)))
 
 

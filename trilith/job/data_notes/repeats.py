@@ -8,9 +8,8 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 
 from trilith.ingest.errors import SourceError
-from trilith.ingest.sources.file_source import FileSource
+from trilith.ingest.sources.memory import MemorySource
 from trilith.ingest.stream.events import close_stream, row_text
-from trilith.job.opening.reader import reader_of
 from trilith.job.schema.event_source import FilesSource, unique_column
 from trilith.model.assembly.event_time import OffsetClock
 from trilith.model.columns.values import identifiers
@@ -35,6 +34,10 @@ def check(poll: DataPreview) -> Iterator[str]:
     source = poll.job.settings.source
     if not isinstance(source, FilesSource) or unique_column(source) is not None:
         return
+    if isinstance(poll.source, MemorySource):
+        return
+    from trilith.ingest.sources.file_source import FileSource
+
     # A table's transaction log already prevents duplicate files.
     if not isinstance(poll.source, FileSource) or not poll.source.files:
         return
@@ -60,6 +63,8 @@ def check(poll: DataPreview) -> Iterator[str]:
 def _head(
     poll: DataPreview, section: Any, file: DataFile, names: frozenset[str]
 ) -> tuple[EventChunk | None, Sequence[str]]:
+    from trilith.job.opening.reader import reader_of
+
     known = reader_of(section, []).columns(file)
     found = [name for name in known if re.sub("[^a-z]", "", name.lower()) in names]
     if not found:

@@ -11,7 +11,6 @@ from trilith.job.opening.runtime import store_section
 from trilith.job.recipe.defaults import Defaults
 from trilith.job.schema.document import ErrorLocations, url_or_path
 from trilith.job.schema.job_file import parse_job
-from trilith.ps.store.serving_record import ModelSource
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -19,6 +18,7 @@ if TYPE_CHECKING:
     from trilith.job.model_spec import ModelSpec
     from trilith.job.opening.base_models import StoredBases
     from trilith.job.schema.job_file import LoadedJob
+    from trilith.ps.store.serving_record import ModelSource
 
 
 def base_source(job: LoadedJob, errors: ErrorLocations) -> ModelSource | None:
@@ -26,6 +26,8 @@ def base_source(job: LoadedJob, errors: ErrorLocations) -> ModelSource | None:
     section = job.settings.base
     if section is None:
         return None
+    from trilith.ps.store.serving_record import ModelSource
+
     with errors.located_at("base", "job"):
         file = job.document.path(section.job)
     try:

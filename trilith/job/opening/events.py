@@ -8,7 +8,6 @@ from typing import TYPE_CHECKING
 
 from trilith.base.errors import SpecError
 from trilith.base.rpc.addresses import host_of, is_host_port, is_loopback
-from trilith.base.rpc.certificates import to_own_server
 from trilith.base.rpc.tokens import first_of
 from trilith.ingest.errors import EventsStartError
 from trilith.job.opening.access import access
@@ -55,6 +54,7 @@ def events_address(section: EventsServiceSection, target: str) -> EventsAddress:
 
     Raises EventsStartError if a token or TLS file is unusable.
     """
+    from trilith.base.rpc.certificates import to_own_server
     from trilith.ingest.events_service.connection import EventsAddress
 
     with _starting():

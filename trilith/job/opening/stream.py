@@ -30,9 +30,6 @@ from trilith.model.assembly.event_time import OffsetClock
 from trilith.model.pipeline import Pipeline
 from trilith.ps.stream import oldest
 from trilith.worker.stream.batching import Sizes, batches_at_once
-from trilith.worker.stream.counts import Counting
-from trilith.worker.stream.delayed import DelayedReader
-from trilith.worker.stream.determinism import watched
 from trilith.worker.stream.preparation import prepare
 from trilith.worker.stream.reader import StreamReader, StreamRequest
 from trilith.worker.stream.replay import with_replays
@@ -51,6 +48,7 @@ if TYPE_CHECKING:
     from trilith.ps.store.manifest import Skips
     from trilith.ps.stream import Positions, Span, Stage
     from trilith.worker.stream.aligned import Windows
+    from trilith.worker.stream.counts import Counting
     from trilith.worker.stream.micro_batch import MicroBatch
     from trilith.worker.stream.preparation import Prepared
 
@@ -75,6 +73,8 @@ def open_stream(
             stream, plan.examples, clock, size_at, plan.train.unique, delay, keeps_raw=is_loop
         )
         if plan.examples.features.computed:
+            from trilith.worker.stream.determinism import watched
+
             prepared = watched(prepared, plan.examples.features)
         if _may_have_counts(plan):
             counting = _counting(plan, clock, request.skips, request.partitions)
@@ -169,6 +169,8 @@ def _reader(
     make: Callable[..., StreamReader] = StreamReader
     # Later passes are not scored, and know every label.
     if train.delay is not None and not number:
+        from trilith.worker.stream.delayed import DelayedReader
+
         folder = None if plan.store is None else waiting_folder(plan)
         make = partial(DelayedReader, delay=train.delay, folder=folder)
     return make(
@@ -232,6 +234,8 @@ def _may_have_counts(plan: Plan) -> bool:
 
 def _counting(plan: Plan, clock: Clock, skips: Skips, partitions: Sequence[str]) -> Counting:
     """Return the repeats of a job with weights. A source that can be live has no second reader."""
+    from trilith.worker.stream.counts import Counting
+
     examples, model = plan.examples, Pipeline.of(plan.make_model())
     assert examples.weight is not None  # noqa: S101  # the caller checks it
     source, stage = source_of(plan.source, partitions)

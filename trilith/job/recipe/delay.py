@@ -11,9 +11,7 @@ from trilith.job.schema.compatibility import require
 from trilith.model.assembly.event_time import OffsetClock
 from trilith.model.assembly.label_delay import LabelDelay
 from trilith.model.columns.missing import USUAL_MISSING, MissingTexts
-from trilith.ps.store.local import LocalLocation
 from trilith.ps.store.names import WAITING
-from trilith.ps.store.opening import open_location
 from trilith.worker.waiting_folder import WaitingFolder
 
 if TYPE_CHECKING:
@@ -68,5 +66,8 @@ def _folder_of(plan: Deployment) -> Path | None:
     url = plan.store_url
     if not url or ("://" in url and not url.startswith(("file:", "local:"))):
         return None
+    from trilith.ps.store.local import LocalLocation
+    from trilith.ps.store.opening import open_location
+
     location = open_location(url)
     return Path(location.full_name("")) if isinstance(location, LocalLocation) else None

@@ -14,7 +14,6 @@ from trilith.base.errors import SpecError
 from trilith.job.errors import JobFileError
 from trilith.job.model_recipe import VERSION, Decision, ModelRecipe
 from trilith.job.recipe.defaults import Defaults
-from trilith.job.recipe.legacy import legacy_recipe
 from trilith.job.recipe.pairs import with_pairs
 from trilith.job.recipe.slates import decide_slates, slates_of
 from trilith.job.recipe.stacking import decide_stacking
@@ -86,6 +85,8 @@ def _encodings(given: RecipeInputs, features: FeatureSpec) -> Decision[dict[str,
 def stored_recipe(stored: ModelDescription, job: LoadedJob) -> ModelRecipe:
     """Return the recipe of a checkpoint. Raises SpecError if this release cannot build its model."""
     if stored.recipe is None:
+        from trilith.job.recipe.legacy import legacy_recipe
+
         return legacy_recipe(stored, job)
     problem = "a newer release wrote the checkpoint's model recipe; upgrade Trilith"
     try:

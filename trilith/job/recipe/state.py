@@ -14,7 +14,6 @@ from trilith.model.recommender.retrieval_logs import retrieval_logs
 from trilith.ps.merge_rules import Overwrite
 from trilith.ps.state.names import name_tables_in
 from trilith.ps.state.tables import state_table
-from trilith.ps.store.migration import migrated
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -50,6 +49,8 @@ def with_state_tables(
     """
     stored = {}
     if learned is not None:
+        from trilith.ps.store.migration import migrated
+
         names = learned.description.state_tables.difference(learned.reset)
         names.difference_update(name_tables_in(names))
         stored = {name: migrated(name, learned.description.tables[name]) for name in sorted(names)}

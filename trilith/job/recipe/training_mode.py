@@ -11,7 +11,6 @@ from trilith.job.recipe.delay import delay_of
 from trilith.job.recipe.examples import heads_of
 from trilith.job.recipe.negatives import sampling_of
 from trilith.model.loss import LOGISTIC
-from trilith.model.models import bfloat16
 from trilith.model.models.recommender import RecommenderModel
 from trilith.ps.admission import AdmitAll
 from trilith.ps.optimizers import Kalman
@@ -78,6 +77,8 @@ def training_mode(
     size = Decision(first, reason, "train.batch_size")
     precision = Defaults(job).precision
     if (wanted := precision.value) != "float32":
+        from trilith.model.models import bfloat16
+
         here = "bfloat16" if bfloat16.is_selected(wanted) else "float32"
         reason = f"bfloat16 on {'AMD ' if wanted == 'auto' else ''}CPUs with AVX-512 BF16"
         precision = Decision(here if is_local else "per worker", reason, precision.key)

@@ -7,7 +7,6 @@ import json
 from typing import TYPE_CHECKING, Any
 
 from trilith.base.redaction import is_secret
-from trilith.job.schema.reference import written
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
@@ -168,6 +167,8 @@ class _Schema:
 
     def record(self, document: Document, path: KeyPath) -> str:
         """Return a hint for a missing key: its allowed values, or its description and an example."""
+        from trilith.job.schema.reference import written
+
         schema = self._at(document, path, choose=False)
         for option in self._options(schema):
             if "enum" in option:

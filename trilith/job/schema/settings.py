@@ -7,7 +7,7 @@ from typing import Annotated, Literal
 
 from pydantic import AfterValidator, BeforeValidator
 
-from trilith.base.rpc.tracing import TracingSection
+from trilith.base.rpc.service_keys import TracingSection
 from trilith.base.section import key
 from trilith.ingest.events_service.settings import EventsServiceSection
 from trilith.job.schema.events import EventTimeSection, HeadSection, LabelSection, NegativesSection

@@ -16,7 +16,6 @@ from typing import TYPE_CHECKING, Any, Literal
 import numpy as np
 import pyarrow as pa
 
-from trilith.base.collector import collect_at_exit
 from trilith.model.columns.missing import USUAL_MISSING
 from trilith.model.columns.plain_values import number_lists, numbers_given, text_lists, texts_given
 from trilith.model.columns.values import unified
@@ -183,6 +182,8 @@ def imported(path: str, folder: Path) -> Callable[..., Any]:
     module, colon, name = path.partition(":")
     if not (module and colon and name):
         raise FeatureError(path, "not a valid function reference; write MODULE:NAME")
+    from trilith.base.collector import collect_at_exit
+
     collect_at_exit()
     sys.path.insert(0, str(folder))
     try:

@@ -17,7 +17,6 @@ from trilith.model.columns.numbers import numbers_of
 from trilith.model.columns.values import texts
 from trilith.model.encoder.files import DEFAULT_ENCODER, EncoderSpec, encoder_files
 from trilith.model.encoder.recipe import FALLBACK_TOKENS
-from trilith.model.encoder.text_encoder import TextEncoder, text_encoder
 from trilith.model.errors import FeatureError, ModelError
 from trilith.model.features.attributes import AttributeEnricher
 from trilith.model.features.enricher import Enriched, served_column
@@ -36,6 +35,7 @@ if TYPE_CHECKING:
     from trilith.base.arrays import F32, I64
     from trilith.model.batch import Batch
     from trilith.model.columns.arrow import Column
+    from trilith.model.encoder.text_encoder import TextEncoder
     from trilith.model.features.enricher import Examples, Keys, Pull
     from trilith.model.features.rows import InputRows
     from trilith.model.features.spec import FeatureSpec
@@ -313,6 +313,8 @@ class EncodedText(_VectorFeature):
 
     def load(self) -> TextEncoder:
         """Return the cached text encoder. Raises if it cannot load or has the wrong output size."""
+        from trilith.model.encoder.text_encoder import text_encoder
+
         found = text_encoder(self.encoder_spec())
         if found.size != self.size:
             raise FeatureError(

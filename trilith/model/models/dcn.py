@@ -10,10 +10,8 @@ import numpy as np
 from trilith.base.section import key, section
 from trilith.model.batch import Gradients
 from trilith.model.model import DenseShape
-from trilith.model.models.cross_net import CrossNet
 from trilith.model.models.embedding import Embedding
 from trilith.model.models.linear import LINEAR, linear_gradient, linear_logits, linear_shape
-from trilith.model.models.mlp import Mlp
 from trilith.model.models.options import (
     MOST_LAYERS,
     ModelOptions,
@@ -55,6 +53,9 @@ class Dcn:
         rank: int | None,
         structure: Structure,
     ) -> None:
+        from trilith.model.models.cross_net import CrossNet
+        from trilith.model.models.mlp import Mlp
+
         self._layout = layout
         self.row_width, self.leading_zeros = dim, 0
         self._embedding = Embedding(layout, dim, lead=False)

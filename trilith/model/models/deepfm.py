@@ -12,12 +12,9 @@ from trilith.model.errors import ModelOptionsError
 from trilith.model.model import DenseShape, Layered
 from trilith.model.models.fm import machine_graph
 from trilith.model.models.linear import LINEAR, linear_gradient, linear_logits, linear_shape
-from trilith.model.models.mlp import Mlp
-from trilith.model.models.multi_head import MultiHeadDeepFm
 from trilith.model.models.options import ModelOptions, Widths, dim_key, hidden_key, kind_key
 from trilith.model.models.pairs import PairEmbedding
 from trilith.model.models.scratch import SavedForward, Scratch
-from trilith.model.models.shared_product import SharedProduct
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
@@ -41,6 +38,9 @@ class DeepFm:
     """
 
     def __init__(self, layout: FeatureLayout, dim: int, hidden: Sequence[int]) -> None:
+        from trilith.model.models.mlp import Mlp
+        from trilith.model.models.shared_product import SharedProduct
+
         self._layout = layout
         self._dim = dim
         self.row_width, self.leading_zeros = 1 + dim, 1
@@ -165,6 +165,8 @@ class DeepFmModel(ModelOptions):
 
     def _built(self, layout: FeatureLayout, heads: Sequence[str]) -> Model:
         if heads:
+            from trilith.model.models.multi_head import MultiHeadDeepFm
+
             return MultiHeadDeepFm(layout, self.dim, self.hidden, heads, self.experts)
         if self.experts is not None:
             raise ModelOptionsError(self.kind, ["`experts` requires several labels; remove it"])

@@ -7,7 +7,6 @@ from typing import TYPE_CHECKING, Annotated, Any, ClassVar, get_args, get_type_h
 
 from trilith.base.section import as_written, bounded, key
 from trilith.model.errors import ModelOptionsError
-from trilith.model.models.derived import DerivedLayers, DerivedModel
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
@@ -93,6 +92,8 @@ class ModelOptions:
         if self.needs_ids and not layout.fields:
             raise ModelOptionsError(self.kind, ["this kind needs at least one categorical feature"])
         if self.pools and layout.has_derived:
+            from trilith.model.models.derived import DerivedLayers, DerivedModel
+
             derived = DerivedLayers if self.by_example and not heads else DerivedModel
             return derived(layout, lambda within: self._built(within, heads))
         for one in layout.fields:

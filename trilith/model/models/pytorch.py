@@ -20,10 +20,7 @@ from trilith.model.model import BUFFER, DenseShape
 from trilith.model.models.embedding import Embedding
 from trilith.model.models.options import ModelOptions, dim_key, kind_key
 from trilith.model.models.scratch import SavedForward, Scratch
-from trilith.model.models.torch_batch_norm import streaming_batch_norm
-from trilith.model.models.torch_checks import checked_spec
 from trilith.model.models.torch_module import ModuleSpec, import_torch, saved_buffers, seeded
-from trilith.model.models.torch_onnx import by_name, exported, runtime_of, start_runtime
 from trilith.ps.optimizers import RunningMean
 
 if TYPE_CHECKING:
@@ -51,6 +48,8 @@ class ModuleModel:
 
     def __init__(self, spec: ModuleSpec, options: PyTorchModel, *, has_heads: bool) -> None:
         """Create and check the module. Raises ModelOptionsError or MissingExtraError."""
+        from trilith.model.models.torch_checks import checked_spec
+
         self._options, self._has_heads = options, has_heads
         self._torch = import_torch()
         self._use_threads(1)
@@ -82,6 +81,8 @@ class ModuleModel:
 
     def prepare_to_serve(self) -> None:
         if self._options.served_by == "onnx":
+            from trilith.model.models.torch_onnx import start_runtime
+
             self._use_threads(1)
             start_runtime(self._spec)
 
@@ -123,6 +124,8 @@ class ModuleModel:
         return Gradients(rows, dense)
 
     def graph(self, given: GraphInputs) -> Value:
+        from trilith.model.models.torch_onnx import by_name, exported
+
         rows, width = (
             given.stacked(replace(self._spec.layout, fields=self._spec.ids)),
             self.row_width,
@@ -133,6 +136,8 @@ class ModuleModel:
         return rows.graph.inlined(exported(self._spec), by_name(values + self._state(given.dense)))
 
     def _learning(self, inputs: Inputs, arrays: list[Any], state: list[Any]) -> F32:
+        from trilith.model.models.torch_batch_norm import streaming_batch_norm
+
         batch = inputs.batch
         if self._device is None:
             has_gpu = self._torch.cuda.is_available()
@@ -158,6 +163,8 @@ class ModuleModel:
         if not len(arrays[0]):
             return np.empty((0, self._spec.labels), np.float32)
         if self._runtime is None and self._options.served_by == "onnx":
+            from trilith.model.models.torch_onnx import runtime_of
+
             self._runtime = runtime_of(self._spec)
         if self._runtime is not None:
             return np.array(self._runtime(arrays + state))

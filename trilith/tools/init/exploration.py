@@ -8,8 +8,8 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 import pyarrow.types as pt
 
+from trilith.ingest.joiner.spec import POSITION
 from trilith.job.recipe.defaults import BY_EXAMPLE
-from trilith.serving.server.impressions import POSITION
 from trilith.tools.init.columns import Profile
 from trilith.tools.init.features import Feature
 

@@ -1,0 +1,259 @@
+"""Open a table as a job's source, or as records to predict."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any
+
+import numpy as np
+import pyarrow as pa
+
+from trilith.api.errors import warn
+from trilith.api.frames import Frame
+from trilith.api.inferred_features import with_kinds
+from trilith.api.model_keys import job_of, with_tables_as_source
+from trilith.ingest.arrow import one_batch
+from trilith.ingest.errors import SourceSpecError
+from trilith.ingest.sources.drawn_negatives import with_negatives
+from trilith.ingest.sources.memory import TABLE_PREFIX, MemorySource
+from trilith.ingest.sources.stored_columns import locate
+from trilith.ingest.stream.hashing import mixed
+from trilith.job.data_notes.ids import rounded_ids
+from trilith.job.data_notes.notes import data_notes
+from trilith.job.data_notes.slates import undeclared_slates
+from trilith.job.model_spec import ModelSpec, source_columns
+from trilith.job.planner import resolve
+from trilith.job.recipe.examples import event_time_of
+from trilith.job.schema.columns import named_columns
+from trilith.job.schema.document import ErrorLocations
+from trilith.job.schema.problems import did_you_mean
+from trilith.model.assembly.event_time import EventTimeSpec
+from trilith.model.assembly.explode import LABEL
+from trilith.model.columns.arrow import plain
+from trilith.model.columns.missing import USUAL_MISSING
+from trilith.model.columns.values import identifiers
+from trilith.model.features.rows import InputRows
+from trilith.model.features.slates import slate_keys
+from trilith.model.fids import column_fids
+from trilith.model.recommender.events import EventWeights
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Iterator, Sequence
+    from pathlib import Path
+
+    from trilith.api.model_keys import Keys
+    from trilith.ingest.stream.events import EventChunk, Source
+    from trilith.job.plan import Plan
+    from trilith.job.schema.job_file import LoadedJob
+    from trilith.model.assembly.assemble import ExampleSpec
+    from trilith.tools.scoring.records import ExampleReader
+
+# The evenly spaced slices from which a column's kind is inferred, if its type does not tell.
+_SLICES, _SLICE_ROWS = 20, 1_000
+# Metrics windows with their seconds. The first that needs at most _MOST_WINDOWS for the data is used.
+_WINDOWS = {"1s": 1, "10s": 10, "1m": 60, "1h": 3_600, "1d": 86_400, "7d": 604_800}
+_MOST_WINDOWS = 500
+# Tables with fewer rows may be equal by chance.
+FEW_ROWS = 32
+
+
+def offsets_of(job: LoadedJob, rows: int) -> int:
+    """Return the number of stream offsets that a table takes, with the negatives that are drawn for it."""
+    draw = job.settings.negatives and job.settings.negatives.draw
+    return rows * (1 + draw.per_record if draw else 1)
+
+
+class TableData:
+    """A table in memory. For training, it is sorted by time. Without a time, `shuffles` selects a random order."""
+
+    shuffles = False
+
+    def __init__(self, data: Any, keys: Keys, folder: Path) -> None:
+        self.frame = Frame(data)
+        self._keys, self._folder = keys, folder
+        self._order: Any = None
+
+    def keys_with_kinds(self, varies: Keys) -> Keys:
+        keys = with_kinds(self._keys, self.frame.names, self._sample, varies, are_texts=False)
+        name = keys.get("event_time", {}).get("column")
+        times = self._whole(name) if name and self._has(name) else None
+        return with_window(keys, self._folder, times, self.frame.rows)
+
+    def plan(self, job: LoadedJob) -> Plan:
+        """Return the plan of a job that reads this table. Raises JobFileError or SourceSpecError."""
+        slate = job.settings.slate_column
+        first = self._source(job, [*named_columns(job), *filter(None, [slate])])
+        return resolve(job, source=self._with_negatives(job, first))
+
+    def source(self, job: LoadedJob, spec: ModelSpec, suffix: str = "") -> Source:
+        """Return the table as a source. `suffix` tells it apart from equal tables."""
+        draw = job.settings.negatives and job.settings.negatives.draw
+        names = [*source_columns(spec.examples, spec.train)]
+        names = [name for name in (*names, *draw.columns) if name != LABEL] if draw else names
+        for name in self._omitted(spec.examples, names):
+            self.frame.add(name, pa.nulls(self.frame.rows))
+        self._check(names)
+        source = self._source(job, [*names, *spec.examples.optional_columns])
+        for note in rounded_ids(spec.examples.features, source.table):
+            warn(note)
+        if self.shuffles and job.settings.event_time is None:
+            source.name = _name_in_any_order(source.table) or source.name
+        source.name += suffix
+        return self._with_negatives(job, source)
+
+    def notes(self, job: LoadedJob, spec: ModelSpec, source: Source) -> list[str]:
+        """Return warnings about the first records of the table's source."""
+        notes = data_notes(job, spec.examples, source, workers=spec.train.workers)
+        if isinstance(source, MemorySource):  # a table has no preview
+            notes += undeclared_slates(spec.examples, (x.columns for x in source.read("", 0)))
+        return notes
+
+    def records(
+        self, examples: ExampleSpec, now_us: int, trained_until_us: int
+    ) -> tuple[ExampleReader, Iterator[EventChunk]]:
+        """Return the table's rows for prediction, in their own order."""
+        from trilith.tools.scoring.records import ExampleReader
+
+        wanted = [*examples.columns, *examples.optional_columns]
+        available = [name for name in wanted if self._has(name)]
+        reader = ExampleReader(examples, available, now_us, trained_until_us, has=self._has)
+        if self.frame.names or self.frame.rows:  # an empty list of records has no columns
+            self._check(required_columns(reader, examples))
+        table = self.frame.table(reader.columns)
+        for name in (name for name in reader.columns if not self._has(name)):
+            table = table.append_column(name, pa.nulls(table.num_rows))
+        for note in rounded_ids(examples.features, table):
+            warn(note)
+        return reader, MemorySource(table, reader.columns).read("", 0)
+
+    def fractions(self, names: Iterable[str]) -> dict[str, float | None]:
+        """Return a record of all columns, with the largest fractional part of the floats among `names`."""
+        table = self.frame.table(names)
+        floats = (one.name for one in table.schema if pa.types.is_floating(one.type))
+        found = {name: np.fmax.reduce(np.modf(np.asarray(table[name]))[0] % 1) for name in floats}
+        return dict.fromkeys(self.frame.names) | found
+
+    def check_label(self, label: EventWeights, unread: set[str]) -> None:
+        """Raise SourceSpecError or warn if one of the `unread` columns may be a feed's missing label."""
+        if label.click is not None and unread and not self._has(click := label.click.column):
+            self._check([click] if did_you_mean(click, unread) else [])
+            if self._has(label.user) or self._has(label.guest or label.user):
+                warn(
+                    f"the data has no column {click}, so its rows are positive events; if {min(unread)} is the label, rename it"
+                )
+
+    def _omitted(self, examples: ExampleSpec, names: Sequence[str]) -> list[str]:
+        """Return the absent columns that events or a catalog need not have, unless they seem misspelled."""
+        unknown, label, may = {*self.frame.names} - {*names}, examples.label, _optional(examples)
+        if isinstance(label, EventWeights) and self._has(label.column):
+            users = {label.user, label.guest or label.user}
+            if label.click is not None:
+                self.check_label(label, unread := unknown - {*examples.optional_columns})
+                may |= {*examples.features.columns} - users - {label.column}
+                may |= {*label.columns} if not unread else set()
+            if any(map(self._has, users)):
+                may |= users
+            elif any(map(self._has, may)):
+                # Repeated items beside an unknown column are events whose user has another name.
+                is_catalog = len(self._whole(label.column)[0].unique()) == self.frame.rows
+                may |= {*label.columns} if is_catalog or not unknown else set()
+        may -= {one["name"] for one in self._keys.get("features", ()) if "kind" not in one}
+        return [one for one in sorted(may) if not (self._has(one) or did_you_mean(one, unknown))]
+
+    def _source(self, job: LoadedJob, names: Sequence[str]) -> MemorySource:
+        table, time = self.frame.table(names), event_time_of(job, ErrorLocations(job.document))
+        if isinstance(time, EventTimeSpec) and self._order is None and self._has(time.column):
+            self._order = _time_order(self._whole(time.column), time)
+        elif self.shuffles and self._order is None and job.settings.event_time is None:
+            self._order = self._random_order(job)
+        is_sorted = self._order is None or not len(self._order)
+        return MemorySource(table if is_sorted else table.take(self._order), names)
+
+    def _random_order(self, job: LoadedJob) -> Any:
+        """Return a seeded permutation of the rows that keeps each slate together."""
+        train = job.settings.train
+        order = np.random.default_rng(train.seed).permutation(self.frame.rows)
+        slate = job.settings.slate_column
+        if slate is None or not self._has(slate):
+            return order
+        keys = slate_keys(self._whole(slate), [slate], USUAL_MISSING)
+        return np.lexsort((order, order[np.unique(keys, return_inverse=True)[1]]))
+
+    def _with_negatives(self, job: LoadedJob, source: MemorySource) -> Source:
+        draw = job.settings.negatives and job.settings.negatives.draw
+        return with_negatives(source, draw) if draw else source
+
+    def _whole(self, name: str, part: pa.Table | None = None) -> pa.RecordBatch:
+        table = self.frame.table([name]) if part is None else part
+        return MemorySource(table, [name]).selected(one_batch(table))
+
+    def _sample(self, name: str) -> Any:
+        table, rows = self.frame.table([name]), self.frame.rows
+        starts = range(0, rows or 1, max(_SLICE_ROWS, rows // _SLICES))
+        table = pa.concat_tables(table.slice(at, _SLICE_ROWS) for at in starts)
+        if name in table.column_names and pa.types.is_dictionary(table[name].type):
+            return table[name].combine_chunks()  # a source would decode it
+        return self._whole(name, table).column(0) if self._has(name) else None
+
+    def _has(self, name: str) -> bool:
+        return locate(self.frame.table([name]).schema, name) is not None
+
+    def _check(self, names: Iterable[str]) -> None:
+        for name in (name for name in names if not self._has(name)):
+            raise SourceSpecError(
+                f"the data has no column {name}{did_you_mean(name, self.frame.names)}; there are "
+                f"{', '.join(self.frame.names) or 'none'}"
+            )
+
+
+def with_window(keys: Keys, folder: Path, records: pa.RecordBatch | None, rows: int) -> Keys:
+    """Return the keys with a metrics window that suits the time span of the data, unless they have one."""
+    job, train = job_of(with_tables_as_source(keys), folder), keys.get("train", {})
+    time = event_time_of(job, ErrorLocations(job.document))
+    if not isinstance(time, EventTimeSpec):
+        span_s = rows * time.step_us / 1e6
+    elif records is not None and time.column in records.schema.names and records.num_rows > 1:
+        times = time.extract(InputRows(records, np.empty(0, np.int64)))
+        span_s = np.ptp(np.quantile(times[times > 0], [0.01, 0.99])) / 1e6 if times.any() else 0
+    else:
+        return keys
+    window = next((name for name, s in _WINDOWS.items() if span_s <= _MOST_WINDOWS * s), "30d")
+    # A short span says little about the data that will follow.
+    if window == "1h" or (isinstance(time, EventTimeSpec) and _WINDOWS.get(window, 3_600) < 3_600):
+        return keys
+    return {**keys, "train": {**train, "metrics": {"window": window, **train.get("metrics", {})}}}
+
+
+def _optional(examples: ExampleSpec) -> set[str]:
+    """Return the columns of attributes, which the model looks up if a record lacks them."""
+    each = examples.features.features
+    return {name for one in each if getattr(one, "attribute_of", None) for name in one.columns}
+
+
+def required_columns(reader: ExampleReader, examples: ExampleSpec) -> list[str]:
+    optional = _optional(examples)
+    return [name for name in reader.columns if name not in optional]
+
+
+def _name_in_any_order(table: pa.Table) -> str | None:
+    """Return a partition name that a reshuffled table shares, or None for lists or very few distinct rows."""
+    hashes = np.zeros(table.num_rows, np.uint64)
+    for column in map(plain, one_batch(table).columns):
+        if pa.types.is_nested(column.type):
+            return None
+        if pa.types.is_floating(column.type):
+            own = np.asarray(column, np.float64).view(np.uint64)
+        else:
+            own = column_fids(np.uint64(0), identifiers(column)[0], USUAL_MISSING)
+        hashes = mixed(hashes, own)
+    is_varied = len(np.unique(hashes[:10_000])) >= FEW_ROWS
+    return f"{TABLE_PREFIX}{hashes.sum():016x}" if is_varied else None
+
+
+def _time_order(column: pa.RecordBatch, time: EventTimeSpec) -> Any:
+    """Return the rows in time order, with invalid times last, or an empty array if they are sorted already."""
+    rows = InputRows(column, np.empty(0, np.int64))
+    times = time.extract(rows)
+    if rows.rejections:
+        times = times.copy()
+        times[list(rows.rejections)] = np.iinfo(np.int64).max
+    return np.argsort(times, kind="stable") if (times[1:] < times[:-1]).any() else times[:0]

@@ -1,0 +1,72 @@
+"""Apply TLS settings to gRPC servers and channels.
+
+A server reloads changed files at the next connection, and keeps the old ones while the new ones do not
+match, such as midway through a copy. A client reads its files once, when it connects.
+"""
+
+from __future__ import annotations
+
+import threading
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import grpc
+
+from trilith.base.errors import SpecError
+from trilith.base.rpc.tracing import traced
+from trilith.base.watched_files import WatchedFiles
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from trilith.base.rpc.tls import Tls
+
+
+def server_credentials(tls: Tls) -> grpc.ServerCredentials:
+    """Return gRPC server credentials. Raises SpecError if the certificate is missing or unreadable."""
+    if tls.cert is None or tls.key is None:
+        raise SpecError("a TLS server needs a certificate and its key; provide both")
+    given = [tls.cert, tls.key] if tls.ca is None else [tls.cert, tls.key, tls.ca]
+    files = WatchedFiles([one for one in given if isinstance(one, Path)])
+    reading = threading.Lock()
+
+    def read() -> Any:
+        contents = iter(files.read())
+        pem = [next(contents) if isinstance(one, Path) else one for one in given]
+        authorities = pem[2] if len(pem) > 2 else None
+        return grpc.ssl_server_certificate_configuration([(pem[1], pem[0])], authorities)
+
+    def read_again() -> Any:
+        """Return the reloaded certificate if its files have changed, or None to keep the current one."""
+        with reading:
+            return read() if files.have_changed() else None
+
+    return grpc.dynamic_ssl_server_credentials(
+        _readable(read), read_again, require_client_authentication=tls.ca is not None
+    )
+
+
+def open_channel(
+    target: str, tls: Tls | None, options: Sequence[tuple[str, Any]] = ()
+) -> grpc.Channel:
+    """Open a lazily connecting channel to host:port, which is unencrypted if `tls` is None.
+
+    Raises SpecError if a TLS file cannot be read.
+    """
+    if tls is None:
+        return traced(grpc.insecure_channel(target, options))
+    ca, key, cert = (
+        _readable(one.read_bytes) if isinstance(one, Path) else one
+        for one in (tls.ca, tls.key, tls.cert)
+    )
+    if tls.server_name is not None:
+        options = (*options, ("grpc.ssl_target_name_override", tls.server_name))
+    credentials = grpc.ssl_channel_credentials(ca, key, cert)
+    return traced(grpc.secure_channel(target, credentials, options))
+
+
+def _readable(read: Any) -> Any:
+    try:
+        return read()
+    except OSError as error:
+        raise SpecError(f"cannot read {error.filename} ({error.strerror})") from error
