@@ -74,7 +74,7 @@ def request_us(items: int, users: int) -> Figures:
     """Return the median CPU time of a request to each model, and the median ratios of the rounds."""
     clock, feed = SystemClock(), _engine(trained(items, users))
     plain = _engine(trilith.Model("recommender").fit({"user": [1], "item": [1]}))
-    replica = replica_of(feed.plan.shards, clock)
+    replica = replica_of(feed.spec.shards, clock)
     replica.apply(feed.shards[0].export(clock.now_us()))
     metrics, caller = ServingMetrics(replica), _Caller()
     requests = [

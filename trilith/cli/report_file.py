@@ -11,7 +11,7 @@ from trilith.cli.output_files import is_foreign, write_output
 from trilith.cluster.errors import RunError
 
 if TYPE_CHECKING:
-    from trilith.job.plan import Plan
+    from trilith.job.model_spec import ModelSpec
     from trilith.tools.report.page import Page
     from trilith.worker.metrics.progress import RunProgress
     from trilith.worker.metrics.progressive import ProgressiveMetrics
@@ -56,7 +56,11 @@ class ReportFile:
         self._history.record(progress)
 
     def write(
-        self, plan: Plan, progress: RunProgress, metrics: ProgressiveMetrics, found: dict[str, Any]
+        self,
+        plan: ModelSpec,
+        progress: RunProgress,
+        metrics: ProgressiveMetrics,
+        found: dict[str, Any],
     ) -> None:
         """Write the run's HTML report and print its path. `found` holds the results from outcome()."""
         import yaml

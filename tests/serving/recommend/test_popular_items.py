@@ -21,10 +21,10 @@ def engine_with(items):
 
 def test_popular_items_follow_a_switch_of_models_even_if_their_versions_are_equal(monkeypatch):
     engines = {items: engine_with(items) for items in ("ab", "cd")}
-    plan, clock, spec = engines["ab"].plan, engines["ab"].clock, engines["ab"].predictor.spec
+    plan, clock, spec = engines["ab"].spec, engines["ab"].clock, engines["ab"].predictor.spec
     replica = replica_of(plan.shards, clock, make_model=plan.make_model)
     predictor = Predictor(spec, plan.make_model, replica, clock)
-    recommender = recommender_of(predictor, plan.serve.recommend, clock, 100)
+    recommender = recommender_of(predictor, plan.recommend, clock, 100)
     recommender.retriever.before_scan = lambda: pytest.fail("the popular items were out of date")
     ranked, by_share = [], sources._by_share
     monkeypatch.setattr(sources, "_by_share", lambda rows: ranked.append(rows) or by_share(rows))
