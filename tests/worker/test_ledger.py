@@ -80,7 +80,7 @@ def test_a_partly_counted_batch_keeps_its_predictions_before_the_floor() -> None
     batch, result = _uncounted(batch, BatchResult(values / 2, unshrunk=values), {"p": 50})
     np.testing.assert_array_equal(result.unshrunk, values[20:])
     np.testing.assert_array_equal(result.probabilities, values[20:] / 2)
-    assert LonelyWorker([make_shard()], by_example=False).ledger.record(batch, result) == 30
+    assert LonelyWorker([make_shard()], by_example=False).ledger.account(batch, result) == 30
 
 
 @pytest.mark.parametrize("by_example", [False, True])
