@@ -62,8 +62,8 @@ def block(epoch: int, rows: range) -> Block:
         fids, np.zeros(len(fids), np.uint32), weights, empty, np.empty(0, dtype=np.uint64)
     )
     dense = {
-        name: DenseDelta(rng.normal(0, 0.1, one.shape).astype(np.float32), np.empty(0, np.float32))
-        for name, one in make_model().dense_shapes().items()
+        name: DenseDelta(rng.normal(0, 0.1, spec.shape).astype(np.float32), np.empty(0, np.float32))
+        for name, spec in make_model().dense_shapes().items()
     }
     return Block("model", 0, 0, epoch, epoch == 1, 0, 0, None, {}, {"embedding": delta}, dense, {})
 
@@ -119,7 +119,7 @@ def main() -> None:
         found = measured(processes, rows)
         metrics[f"rss_{processes}_mb"] = sum(found) / 1e6
         notify(
-            f"{processes} serving processes: {', '.join(f'{one / 1e6:,.0f}' for one in found)} MB"
+            f"{processes} serving processes: {', '.join(f'{size / 1e6:,.0f}' for size in found)} MB"
         )
     metrics["shared_rss_ratio"] = metrics[f"rss_{PROCESSES}_mb"] / metrics["rss_1_mb"]
     finish(options, metrics)

@@ -224,36 +224,39 @@ def measure(folder: Path, records: int, rounds: int) -> Figures:
     notify(f"writing {records:,} records")
     write_log(folder, records)
     local: list[float] = []
-    ones: list[Watch] = []
+    single_runs: list[Watch] = []
     twos: list[Watch] = []
     with three_nodes() as address:
         for number in range(rounds):
             stores = [folder / f"store-{kind}-{number}" for kind in ("local", "1x1", "2x2")]
             local.append(in_one_process(job_file, stores[0], records))
-            ones.append(on_the_cluster(job_file, stores[1], address, records, 1, 1))
+            single_runs.append(on_the_cluster(job_file, stores[1], address, records, 1, 1))
             twos.append(on_the_cluster(job_file, stores[2], address, records, 2, 2))
             notify(
                 f"round {number + 1}: {local[-1]:,.0f} examples/s in one process, "
-                f"{ones[-1].examples_per_s:,.0f} on 1x1, {twos[-1].examples_per_s:,.0f} on 2x2"
+                f"{single_runs[-1].examples_per_s:,.0f} on 1x1, {twos[-1].examples_per_s:,.0f} on 2x2"
             )
-    tell_stages("1 worker, 1 shard", ones[-1])
+    tell_stages("1 worker, 1 shard", single_runs[-1])
     tell_stages("2 workers, 2 shards", twos[-1])
-    cpu_s, wire_bytes = ones[-1].per_example()
+    cpu_s, wire_bytes = single_runs[-1].per_example()
     base = median(local)
     return {
         "local_examples_per_s": base,
-        "cluster_1x1_examples_per_s": median([watch.examples_per_s for watch in ones]),
+        "cluster_1x1_examples_per_s": median([watch.examples_per_s for watch in single_runs]),
         "cluster_2x2_examples_per_s": median([watch.examples_per_s for watch in twos]),
         "cluster_1x1_vs_local": median(
-            [w.examples_per_s / one for w, one in zip(ones, local, strict=True)]
+            [
+                w.examples_per_s / local_rate
+                for w, local_rate in zip(single_runs, local, strict=True)
+            ]
         ),
         "cluster_2x2_vs_local": median(
-            [w.examples_per_s / one for w, one in zip(twos, local, strict=True)]
+            [w.examples_per_s / local_rate for w, local_rate in zip(twos, local, strict=True)]
         ),
         "worker_cpu_us_per_example": 1e6 * cpu_s["Worker"],
         "shard_cpu_us_per_example": 1e6 * cpu_s["Shard"],
         "wire_bytes_per_example": wire_bytes,
-        **_stage_metrics("1x1", ones[-1].stages),
+        **_stage_metrics("1x1", single_runs[-1].stages),
     }
 
 

@@ -116,8 +116,8 @@ def measure(folder: Path, model: str, examples: int) -> tuple[F64, F64]:
     wanted = ("--digest", "--json", found, "--max-examples", examples)
     compared = cost("compare", job, "--vary", vary, "--all", *wanted)
     digests = {
-        one["changes"][key]: one["alone"]["digest"]
-        for one in json.loads(found.read_text())["settings"]
+        setting["changes"][key]: setting["alone"]["digest"]
+        for setting in json.loads(found.read_text())["settings"]
     }
     alone = np.zeros(2)
     for value in values:

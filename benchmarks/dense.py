@@ -59,11 +59,11 @@ class _CountingShard:
 
     def pull(self, fids: Mapping[str, U64], *, dense: bool) -> Pulled:
         pulled = self._shard.begin_pull(fids, dense=dense).result()
-        self.n_bytes += sum(one.nbytes for one in pulled.dense.values())
+        self.n_bytes += sum(array.nbytes for array in pulled.dense.values())
         return pulled
 
     def push(self, push: Push) -> PushReceipt:
-        self.n_bytes += sum(one.nbytes for one in push.dense.values())
+        self.n_bytes += sum(array.nbytes for array in push.dense.values())
         return self._shard.push(push)
 
 
@@ -90,7 +90,7 @@ def measure(shards: int, batches: int) -> Figures:
         for number, shape in enumerate(pairwise(WIDTHS))
     )
     rng = np.random.default_rng(0)
-    grads = {one.name: rng.standard_normal(one.shape, np.float32) for one in layers}
+    grads = {layer.name: rng.standard_normal(layer.shape, np.float32) for layer in layers}
     context = multiprocessing.get_context("spawn")
     with ExitStack() as stack:
         pipes = []
@@ -114,7 +114,7 @@ def measure(shards: int, batches: int) -> Figures:
             client.push(Push((Span("p", step, step + 1),), event_ts_us=0, dense=grads))
             counters.append(_counters(pipes))
     costs = np.diff(counters[_WARM_UP_BATCHES - 1 :], axis=0)
-    cpu_ms = [1e3 * median(one.tolist()) for one in costs[:, :, 0].T]
+    cpu_ms = [1e3 * median(column.tolist()) for column in costs[:, :, 0].T]
     return {
         f"shard_mb_{shards}": float(costs[:, :, 1].max()) / 1e6,
         f"shard_cpu_ms_{shards}": max(cpu_ms[:-1]),

@@ -56,8 +56,8 @@ def later(plan: Plan, learned: int) -> Iterator[Batch]:
 def served_as(plan: Plan, encoding: ServedAs) -> Plan:
     """The plan with all tables served in one encoding."""
     shards = tuple(
-        replace(one, tables=tuple(replace(table, served_as=encoding) for table in one.tables))
-        for one in plan.shards
+        replace(shard, tables=tuple(replace(table, served_as=encoding) for table in shard.tables))
+        for shard in plan.shards
     )
     return replace(plan, shards=shards, builder=None)
 
@@ -75,7 +75,9 @@ def run(model: str, learned: int, metrics: Figures) -> None:
         for encoding in get_args(ServedAs):
             there = served_as(plan, encoding)
             predictor = open_checkpoint(there, folder, None, notify).predictor(clock)
-            found = np.concatenate([predictor.predict_batch(one).probabilities for one in batches])
+            found = np.concatenate(
+                [predictor.predict_batch(batch).probabilities for batch in batches]
+            )
             likely = np.clip(np.where(labels == 1, found, 1 - found).astype(np.float64), 1e-15, 1)
             table = ServingTable(there.shards[0].tables[0], 0)
             name = f"{model}_{encoding.replace('.', '_')}"

@@ -39,9 +39,13 @@ def main() -> None:
     rng, rounds = np.random.default_rng(0), []
     candidates = [{given.item: item} for item in range(CANDIDATES)]
     with serving(given.job) as (_, address), PredictClient(address, timeout_s=60.0) as client:
-        columns = [one for one in client.get_model().features if one.name != given.item]
+        columns = [feature for feature in client.get_model().features if feature.name != given.item]
         for _ in range(given.rounds):
-            context = {one.name: int(rng.integers(10)) for one in columns if not one.multi_valued}
+            context = {
+                feature.name: int(rng.integers(10))
+                for feature in columns
+                if not feature.multi_valued
+            }
             predict = partial(client.predict, context, candidates)
             order = rng.permutation([*REQUESTS]).tolist()
             rounds.append({name: seconds(predict, **REQUESTS[name]) for name in order})

@@ -159,8 +159,8 @@ def main() -> None:
             if stream.name == "rating":
                 both = [LIKE, {"name": "stars", "column": "label", "loss": "squared"}]
                 deep: dict[str, Any] = {"kind": "deepfm"}
-                one = {key: value for key, value in LIKE.items() if key != "name"}
-                alone = run_job(stream, folder, deep, label=one).log_loss or 0.0
+                label = {key: value for key, value in LIKE.items() if key != "name"}
+                alone = run_job(stream, folder, deep, label=label).log_loss or 0.0
                 for figure, model in (("heads", deep), ("experts", {**deep, "experts": 3})):
                     found = run_job(stream, folder, model, labels=both).log_loss or 0.0
                     metrics[f"{figure}_vs_alone"] = found / alone

@@ -244,12 +244,12 @@ def serve(tree: Tree, folder: Path, text: str, positions: int) -> Run:
 
 
 def in_turn(
-    name: str, pairs: int, one: Callable[[], Run], other: Callable[[], Run]
+    name: str, pairs: int, first: Callable[[], Run], other: Callable[[], Run]
 ) -> list[tuple[Run, Run]]:
     """The pairs of runs, one after the other."""
     found = []
     for _ in range(pairs):
-        found.append((one(), other()))
+        found.append((first(), other()))
         a, b = found[-1]
         notify(
             f"{name}: {a.examples_per_s:,.0f} to {b.examples_per_s:,.0f} examples/s, "
@@ -260,7 +260,7 @@ def in_turn(
 
 def ratio(pairs: Sequence[tuple[Run, Run]], value: Callable[[Run], float]) -> float:
     """The median of the ratios within the pairs, the first to the second."""
-    return median([value(one) / value(other) for one, other in pairs])
+    return median([value(first) / value(other) for first, other in pairs])
 
 
 def measure(this: Tree, before: Tree, folder: Path, records: int, pairs: int) -> Figures:

@@ -132,7 +132,9 @@ class ServedJob:
             return took_s
 
         with ThreadPoolExecutor(callers) as pool:
-            return [one for each in pool.map(caller, range(callers)) for one in each]
+            return [
+                latency for latencies in pool.map(caller, range(callers)) for latency in latencies
+            ]
 
     def trained(self) -> int:
         """Return the number of examples that the job has trained on."""
@@ -146,7 +148,9 @@ class ServedJob:
     def memory_bytes(self) -> int:
         """Return the memory of the job's processes. Pages that they share count once."""
         main = psutil.Process(self._process.pid)
-        return sum(one.memory_full_info().pss for one in (main, *main.children(recursive=True)))
+        return sum(
+            process.memory_full_info().pss for process in (main, *main.children(recursive=True))
+        )
 
     def _request(self) -> float:
         user, slate = self._rng.randrange(self.users), self._rng.choice(self._slates)

@@ -53,7 +53,7 @@ def audit(job: Path) -> tuple[Checksum, Checksum]:
 
 def _checksum(stream: Path, inputs_of: Callable[[pa.RecordBatch], F32]) -> Checksum:
     source, count, total = LogSource(stream, follow=False), 0, 0
-    for chunk in (one for name in source.partitions() for one in source.read(name, 0)):
+    for chunk in (chunk for name in source.partitions() for chunk in source.read(name, 0)):
         is_counter = only_counted(chunk.columns)
         records = chunk.columns if is_counter is None else where(chunk.columns, ~is_counter)
         if records.num_rows:

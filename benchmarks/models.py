@@ -78,7 +78,7 @@ def wait_until_ready(job: AdminClient, models: int) -> None:
     pause = threading.Event()
     for _ in range(int(_READY_S / 0.1)):
         found = job.models()
-        if len(found) >= models and all(one.ready == one.replicas for one in found):
+        if len(found) >= models and all(model.ready == model.replicas for model in found):
             return
         pause.wait(0.1)
     raise RuntimeError(f"models are not ready after {_READY_S:g} s: {job.models()}")
@@ -114,7 +114,7 @@ def main() -> None:
         with serving(first) as (pid, target), PredictClient(target, timeout_s=60.0) as client:
             split_error(client, 100)
             with AdminClient(admin_address(folder / "store-first")) as job:
-                one = rss_mb(pid)
+                single = rss_mb(pid)
                 for file, share in zip(others, _SHARES.values(), strict=True):
                     source = ModelSource("", file.read_text(), str(file), str(folder))
                     job.add_model(source, share, new_columns=False)
@@ -123,7 +123,7 @@ def main() -> None:
                 four = rss_mb(pid)
     finish(
         options,
-        {"four_models_rss_ratio": four / one, "one_model_mb": one, "split_error": error},
+        {"four_models_rss_ratio": four / single, "one_model_mb": single, "split_error": error},
     )
 
 

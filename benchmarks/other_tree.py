@@ -169,7 +169,7 @@ class Tree:
         for name in section.split("."):
             there = json.dumps([option.get("properties", {}).get(name) for option in options])
             # One, or null as well: what a key refers to by name is all that can have keys itself.
-            options = [self._schema["$defs"][each] for each in re.findall(r"#/\$defs/(\w+)", there)]
+            options = [self._schema["$defs"][name] for name in re.findall(r"#/\$defs/(\w+)", there)]
         return any(key in option.get("properties", {}) for option in options)
 
     def write_job(self, file: Path, text: str) -> Path:

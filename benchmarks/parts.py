@@ -119,9 +119,9 @@ def main() -> None:
                 Server("hold", f"{number}/{parts}", module="benchmarks.parts")
                 for number in range(2, parts + 1)
             ]
-            for one in held:
-                stack.callback(one.close)
-            ports = [one.port for one in held]
+            for holder in held:
+                stack.callback(holder.close)
+            ports = [holder.port for holder in held]
             name = f"parts_{parts}"
             servers[name] = Server("answer", *ports, module="benchmarks.parts")
             all_of[name] = [servers[name], *held]

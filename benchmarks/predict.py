@@ -113,17 +113,19 @@ class HttpCallers:
 def make_requests() -> tuple[list[bytes], list[bytes]]:
     """The same requests packed and by name."""
     packed, named = [], []
-    for context, columns, each in _features():
+    for context, columns, candidates in _features():
         packed.append(packed_request(context, columns).SerializeToString())
-        named.append(named_request(context, each).SerializeToString())
+        named.append(named_request(context, candidates).SerializeToString())
     return packed, named
 
 
 def make_http_requests() -> list[bytes]:
     """The same once more."""
     head = b"POST /v1/predict HTTP/1.1\r\nHost: bench\r\nContent-Length: %d\r\n\r\n%b"
-    requested = ({"context": context, "candidates": each} for context, _, each in _features())
-    bodies = (json.dumps(one, separators=(",", ":")).encode() for one in requested)
+    requested = (
+        {"context": context, "candidates": candidates} for context, _, candidates in _features()
+    )
+    bodies = (json.dumps(request, separators=(",", ":")).encode() for request in requested)
     return [head % (len(body), body) for body in bodies]
 
 
@@ -137,8 +139,8 @@ def _features() -> Iterator[tuple[dict[str, Any], dict[str, Any], list[dict[str,
         columns = {
             name: values_of(name, _drawn(rng, ids, SIZE)) for name, ids in CANDIDATES.items()
         }
-        each = [{name: column[i] for name, column in columns.items()} for i in range(SIZE)]
-        yield context, columns, each
+        candidates = [{name: column[i] for name, column in columns.items()} for i in range(SIZE)]
+        yield context, columns, candidates
 
 
 def _drawn(rng: np.random.Generator, ids: int, count: int) -> np.ndarray:
@@ -284,7 +286,7 @@ def main() -> None:
 
     def against(other: str, kind: str) -> float:
         pairs = zip(rates[kind], rates[other], strict=True)
-        return median([own / one for own, one in pairs])
+        return median([own / baseline for own, baseline in pairs])
 
     metrics: Figures = {
         "deepfm_vs_bare": against("bare", "deepfm"),

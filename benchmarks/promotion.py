@@ -128,7 +128,7 @@ def change_models(job: AdminClient, source: ModelSource, done: threading.Event) 
     promotions = 0
     while not done.is_set():
         job.add_model(source, 0.5, new_columns=False)
-        while not all(one.ready == one.replicas for one in job.models()):
+        while not all(model.ready == model.replicas for model in job.models()):
             done.wait(0.01)
         for name in ("candidate", "champion"):
             job.promote(name, max_behind_s=3_600.0)

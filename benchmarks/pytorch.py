@@ -89,7 +89,7 @@ def learned(plan: Plan) -> tuple[float, Any, int]:
     losses = -np.log(np.where(labels > 0, found, 1 - found))
     return (
         elapsed_s,
-        np.array([one.mean() for one in np.array_split(losses, POINTS)]),
+        np.array([part.mean() for part in np.array_split(losses, POINTS)]),
         done.rows_expired,
     )
 
@@ -174,14 +174,14 @@ def compare_answers(arrow: Path) -> Figures:
             plan.examples.assemble(columns, np.zeros(CANDIDATES, np.int64)).batch, labels=None
         )
         lookups = LookupBuilder(plan.examples.features.tables).build(batch)
-        rows = shard.pull({table: one.fids for table, one in lookups.items()})
+        rows = shard.pull({table: lookup.fids for table, lookup in lookups.items()})
         passes[name] = partial(model.forward, Inputs(batch, lookups, rows, shard.pull_dense()))
     rounds = [
-        {name: median([seconds(one) for _ in range(100)]) for name, one in passes.items()}
+        {name: median([seconds(forward) for _ in range(100)]) for name, forward in passes.items()}
         for _ in range(9)
     ]
     return {
-        f"onnx_vs_{other}": median([one[other] / one["onnx"] for one in rounds])
+        f"onnx_vs_{other}": median([timings[other] / timings["onnx"] for timings in rounds])
         for other in ("torch", "built_in")
     }
 

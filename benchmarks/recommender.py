@@ -138,8 +138,8 @@ def sync_bytes(job: Path, batches: int) -> Figures:
 
     engine.train(plan.source, publish, passes=1)
     events, size_bytes = np.array(sizes[len(sizes) // 2 :]).T
-    each = np.ptp(events) / (len(events) - 1)
-    return {f"sync_bytes_per_event_at_{each:.0f}": size_bytes[1:].sum() / np.ptp(events)}
+    interval = np.ptp(events) / (len(events) - 1)
+    return {f"sync_bytes_per_event_at_{interval:.0f}": size_bytes[1:].sum() / np.ptp(events)}
 
 
 def memory(job: Path) -> Figures:
@@ -166,7 +166,9 @@ def memory(job: Path) -> Figures:
         return (sizes[1] - sizes[0]) / _MEASURED_ROWS
 
     return {
-        f"{what}_bytes_in_{place}": sum(row_bytes(one, in_shard=place == "shard") for one in own)
+        f"{what}_bytes_in_{place}": sum(
+            row_bytes(table, in_shard=place == "shard") for table in own
+        )
         for what, own in parts.items()
         for place in ("shard", "replica")
     }

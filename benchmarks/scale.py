@@ -83,7 +83,11 @@ def actors(role: str = "") -> list[psutil.Process]:
         with suppress(psutil.NoSuchProcess):
             if found := re.match(r"ray::scale\.(.+)", "".join(process.cmdline())):
                 _actor_names[process] = found[1]
-    return [one for one in processes if one in _actor_names and _actor_names[one].startswith(role)]
+    return [
+        process
+        for process in processes
+        if process in _actor_names and _actor_names[process].startswith(role)
+    ]
 
 
 def take_peak_mb(role: str) -> float:
@@ -143,7 +147,7 @@ class ScaleRun:
             self._serve(cluster)
         client = self._stack.enter_context(PredictClient(from_admin(self._address), timeout_s=5.0))
         updated = self._ids[:: self._updated_one_in]
-        items = [dict.fromkeys(_FEATURES, int(one)) for one in updated[:: 1 + len(updated) // 20]]
+        items = [dict.fromkeys(_FEATURES, int(key)) for key in updated[:: 1 + len(updated) // 20]]
 
         def predict() -> F32:
             return client.predict({}, items).probabilities
@@ -207,7 +211,7 @@ class ScaleRun:
         self._wait(lambda: bool(actors(name)))
         process = actors(name)[0]
         process.kill()
-        self._wait(lambda: any(one != process for one in actors(name)))
+        self._wait(lambda: any(actor != process for actor in actors(name)))
 
     def _request(self, predict: Callable[[], F32]) -> None:
         expected = self._expected
@@ -233,12 +237,12 @@ class ScaleRun:
     def _is_current(self, after_epoch: int) -> bool:
         """Return whether all records are trained on, and both replicas serve all rows at a later version."""
         status = self._admin.status()
-        wanted = [one.generation for one in status.shards], len(self._ids) * len(_FEATURES)
-        served = [one for one in status.replicas if one.ready and one.address]
+        wanted = [shard.generation for shard in status.shards], len(self._ids) * len(_FEATURES)
+        served = [replica for replica in status.replicas if replica.ready and replica.address]
         return (
-            all(sum(one.positions.values()) == self._records for one in status.shards)
-            and [(list(one.generations), one.rows) for one in served] == [wanted] * 2
-            and all(min(one.epochs) > after_epoch for one in served)
+            all(sum(shard.positions.values()) == self._records for shard in status.shards)
+            and [(list(replica.generations), replica.rows) for replica in served] == [wanted] * 2
+            and all(min(replica.epochs) > after_epoch for replica in served)
         )
 
     @contextmanager
@@ -275,14 +279,15 @@ def passes(results: dict[int, dict[str, Figures]]) -> bool:
     """Report each step's growth in cost per row, and return whether all targets are met."""
     small, large = min(results), max(results)
     is_met = not any(
-        one["failed"] or one["wrong"] for steps in results.values() for one in steps.values()
+        step["failed"] or step["wrong"] for steps in results.values() for step in steps.values()
     )
     notify(f"\nper row, {large:,} rows relative to {small:,}")
     for name, step in results[large].items():
         growth = {
-            one: step[one] / results[small][name][one] * small / large for one in _COLUMNS[:-3]
+            column: step[column] / results[small][name][column] * small / large
+            for column in _COLUMNS[:-3]
         }
-        notify(f"{name:18}" + "".join(f"{one:15.2f}" for one in growth.values()))
+        notify(f"{name:18}" + "".join(f"{ratio:15.2f}" for ratio in growth.values()))
         is_met &= max(growth["seconds"], growth["peak_mb"]) <= _MOST_GROWTH
     return is_met
 

@@ -322,7 +322,7 @@ class MeasuredCoordinator(CoordinatorActor):
             "checkpoints": job.store.checkpoints("counting").status().checkpoints,
             "workers": len(
                 set(job.ownership.owned().values())
-                & {number for number, one in job.members.workers().items() if one.state}
+                & {number for number, worker in job.members.workers().items() if worker.state}
             ),
             "examples": 0 if state is None else state.examples,
         }

@@ -129,9 +129,11 @@ def main() -> None:
     if not all(value > 0 for name, value in given.items() if name != "standbys"):
         parser.error("all numbers but --standbys must be above 0")
     job, costs = Job(**given), measure(quick=options.quick)
-    for one in (job, replace(job, batch_size=4 * job.batch_size, shards=2 * job.shards)):
-        notify(f"\nlimits with {one.shards} shards and batches of {one.batch_size:,}, in events/s:")
-        for name, rate in limits(costs, one).items():
+    for variant in (job, replace(job, batch_size=4 * job.batch_size, shards=2 * job.shards)):
+        notify(
+            f"\nlimits with {variant.shards} shards and batches of {variant.batch_size:,}, in events/s:"
+        )
+        for name, rate in limits(costs, variant).items():
             notify(f"{rate:14,.0f}  {name}{' (too low)' if rate < job.events_per_s else ''}")
     finish(options, {**asdict(costs), **needs(costs, job), "load_average": os.getloadavg()[0]})
 

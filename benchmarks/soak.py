@@ -193,15 +193,15 @@ class Processes:
                 continue
             with suppress(psutil.NoSuchProcess):
                 found = {name: psutil.Process(pid).memory_info() for name, pid in pids.items()}
-                self.rss.append({name: each.rss for name, each in found.items()})
+                self.rss.append({name: usage.rss for name, usage in found.items()})
                 self.anonymous.append(
-                    {name: each.rss - each.shared for name, each in found.items()}
+                    {name: usage.rss - usage.shared for name, usage in found.items()}
                 )
 
 
 def _growth(samples: Sequence[dict[str, int]], *names: str) -> tuple[float, float]:
     """The memory of some processes together in the first and in the last fifth of the time, by medians."""
-    values = [float(sum(each[name] for name in names)) for each in samples]
+    values = [float(sum(sample[name] for name in names)) for sample in samples]
     part = max(1, len(values) // 5)
     return median(values[:part]), median(values[-part:])
 
@@ -313,7 +313,7 @@ def _say_failures(recording: Recording, killed_s: Sequence[float]) -> None:
     failed = [at for at, status in enumerate(recording.statuses) if status not in ("", OK)]
     for at in failed[:_FAILURES_SAID]:
         due_s = float(recording.due_s[at])
-        since = [due_s - one for one in killed_s if one <= due_s]
+        since = [due_s - kill_s for kill_s in killed_s if kill_s <= due_s]
         after = f", {since[-1]:.2f} s after a kill" if since else ""
         took_s = recording.ended_s[at] - due_s
         notify(f"{due_s:.2f} s: {recording.statuses[at]} after {took_s:.2f} s{after}")

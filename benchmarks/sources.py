@@ -127,17 +127,17 @@ def readers(folder: Path, records: int, rounds: int, metrics: Figures) -> None:
 def write_logs(folder: Path, records: int, files: int) -> None:
     """The same records as one/log.csv, and as so many files in many/."""
     options = pc.WriteOptions(quoting_style="none")
-    one, many = folder / "one", folder / "many"
-    one.mkdir()
+    single, many = folder / "one", folder / "many"
+    single.mkdir()
     many.mkdir()
-    each = records // files
-    with pc.CSVWriter(one / "log.csv", SCHEMA, write_options=options) as whole:
+    per_file = records // files
+    with pc.CSVWriter(single / "log.csv", SCHEMA, write_options=options) as whole:
         for block in range(0, files, _FILES_AT_A_TIME):
-            table = clicks(each * min(_FILES_AT_A_TIME, files - block), begin=each * block)
+            table = clicks(per_file * min(_FILES_AT_A_TIME, files - block), begin=per_file * block)
             whole.write_table(table)
-            for at in range(0, table.num_rows, each):
-                number = block + at // each
-                pc.write_csv(table.slice(at, each), many / f"log-{number}.csv", options)
+            for at in range(0, table.num_rows, per_file):
+                number = block + at // per_file
+                pc.write_csv(table.slice(at, per_file), many / f"log-{number}.csv", options)
 
 
 @dataclass(frozen=True, slots=True)
@@ -197,14 +197,14 @@ def many_files(folder: Path, records: int, files: int, rounds: int, metrics: Fig
     """One file against many with the same records."""
     write_logs(folder, records, files)
     pairs = [(train(folder / "one"), train(folder / "many")) for _ in range(rounds)]
-    one_s = median([one.learning_s for one, _ in pairs])
+    one_s = median([single.learning_s for single, _ in pairs])
     # What takes longer before learning begins, as telling the files apart, counts as well.
-    more_s = median([many.wall_s - one.wall_s for one, many in pairs])
+    more_s = median([many.wall_s - single.wall_s for single, many in pairs])
     notify(f"{records:,} records  one file: {one_s:.1f} s  {files:,} files: {one_s + more_s:.1f} s")
     metrics["one_file_examples_per_s"] = records / one_s
     metrics["many_files_speed"] = one_s / (one_s + more_s)
     metrics["many_files_rss_ratio"] = median(
-        [many.rss_bytes / one.rss_bytes for one, many in pairs]
+        [many.rss_bytes / single.rss_bytes for single, many in pairs]
     )
     metrics["many_files_descriptors"] = max(many.descriptors for _, many in pairs)
 

@@ -338,7 +338,7 @@ def sync_cost(rounds: int) -> Figures:
     with site("log", None) as often, site("log", "5s") as seldom:
         for _ in range(rounds):
             # Progress shows only in model versions, so a limit on the lead would throttle the second job.
-            usual, rare = (one.speed(4.0, math.inf, _SELDOM_S) for one in (often, seldom))
+            usual, rare = (running.speed(4.0, math.inf, _SELDOM_S) for running in (often, seldom))
             cost, cpu_cost = 1.0 - usual.per_s / rare.per_s, 1.0 - usual.per_cpu_s / rare.per_cpu_s
             notify(
                 f"sync cost    {usual.per_s:10,.0f} records/s, {rare.per_s:,.0f} with a sync every 5 s: "
@@ -356,15 +356,15 @@ def main() -> None:
     rounds, turn_s = (1, 2.0) if options.quick else (5, 6.0)
     is_full = "main" not in options.flags
     metrics: Figures = {}
-    with site("log", None) as one:
-        metrics |= freshness("log", one, _LOAD, rounds, turn_s)
+    with site("log", None) as running:
+        metrics |= freshness("log", running, _LOAD, rounds, turn_s)
         if is_full:
-            metrics |= freshness("log_half", one, 0.5, 1, turn_s)
+            metrics |= freshness("log_half", running, 0.5, 1, turn_s)
     if is_full:
-        with site("log", "50ms") as one:
-            metrics |= freshness("log_50ms", one, _LOAD, 1, turn_s)
-    with site("kafka", None) as one:
-        metrics |= freshness("kafka", one, _LOAD, rounds, turn_s)
+        with site("log", "50ms") as running:
+            metrics |= freshness("log_50ms", running, _LOAD, 1, turn_s)
+    with site("kafka", None) as running:
+        metrics |= freshness("kafka", running, _LOAD, rounds, turn_s)
     metrics |= sync_cost(rounds)
     finish(options, metrics)
 

@@ -25,16 +25,16 @@ THREADS = ("status-page", "web")
 def spent_s(threads: set[int]) -> tuple[float, float]:
     """Processor time of these threads, and of the whole process."""
     process = psutil.Process()
-    found = {each.id: each.user_time + each.system_time for each in process.threads()}
+    found = {thread.id: thread.user_time + thread.system_time for thread in process.threads()}
     whole = process.cpu_times()
-    return sum(found.get(each, 0.0) for each in threads), whole.user + whole.system
+    return sum(found.get(thread_id, 0.0) for thread_id in threads), whole.user + whole.system
 
 
 def share(seconds: float) -> tuple[float, float]:
     """Of a processor, and of what the process takes."""
     clock = SystemClock()
     threads = {
-        each.native_id or 0 for each in threading.enumerate() if each.name.startswith(THREADS)
+        thread.native_id or 0 for thread in threading.enumerate() if thread.name.startswith(THREADS)
     }
     (before_s, whole_before_s), began_s = spent_s(threads), clock.monotonic_s()
     threading.Event().wait(seconds)

@@ -114,7 +114,7 @@ def consuming(records: int, rounds: int, metrics: Figures) -> None:
     """A Kafka topic against the plain consumer."""
     from confluent_kafka import Consumer, TopicPartition
 
-    values = [json.dumps(one).encode() for one in clicks(records).to_pylist()]
+    values = [json.dumps(record).encode() for record in clicks(records).to_pylist()]
     with broker() as servers:
         make_topic(servers, "clicks", 1)
         produce(servers, "clicks", values)

@@ -145,7 +145,7 @@ def compare_logistic(folder: Path, arrow: Path, log: pa.Table, rounds: int) -> F
         alone_s = run_ours(arrow, logistic_learner(), records)[0]
         default, ours = by_default.run(), command.run()
         theirs = {bits: other.run() for bits, other in others.items()}
-        fastest, loss = min(theirs.values()), min(one.log_loss for one in theirs.values())
+        fastest, loss = min(theirs.values()), min(result.log_loss for result in theirs.values())
         found.append(
             {
                 "lr_examples_per_s": records / ours.learning_s,

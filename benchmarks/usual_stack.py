@@ -107,7 +107,9 @@ def application(client: Any) -> Any:
             return [keys.setdefault(f"{name}:{values[name]}", len(keys)) for name in names]
 
         shared = places_of(requested["context"], CONTEXT)
-        places = np.array([shared + places_of(one, CANDIDATES) for one in requested["candidates"]])
+        places = np.array(
+            [shared + places_of(candidate, CANDIDATES) for candidate in requested["candidates"]]
+        )
         found = bytearray().join(row or _ZEROS for row in client.mget(list(keys)))
         rows = torch.frombuffer(found, dtype=torch.float32).view(len(keys), -1)
         with torch.inference_mode():

@@ -50,7 +50,7 @@ def find(effort: Effort) -> Finding:
     ]
     names = list(RULES)[1:]
     changes = [
-        [change(one[:, at], every[:, at], digits) for one in others]
+        [change(result[:, at], every[:, at], digits) for result in others]
         for at, digits in enumerate((1, 0, 2))
     ]
     rows = [

@@ -64,20 +64,20 @@ def _run(agent: str | AgentFactory, world: str, seed: int, rules: Rules) -> F64:
 def find(effort: Effort) -> Finding:
     all_worlds = (*_WORLDS, CATALOG, SYNTHETIC)
     known = (*_PARTS, *all_worlds, *AGENTS)
-    if unknown := [one for one in effort.only if one not in known]:
+    if unknown := [name for name in effort.only if name not in known]:
         raise UnknownPartError(f"--only: unknown {unknown[0]}; use {', '.join(known)}")
 
     def selected(names: Collection[str], default: Collection[str]) -> list[str]:
-        return [one for one in names if one in effort.only] or list(default)
+        return [name for name in names if name in effort.only] or list(default)
 
     # Rare clicks take as long as all other parts together.
-    usual_parts = [one for one in _PARTS if one != "rare" or effort.size != "usual"]
+    usual_parts = [name for name in _PARTS if name != "rare" or effort.size != "usual"]
     parts, agents = selected(_PARTS, usual_parts), selected(AGENTS, AGENTS)
     if "vw" in agents and "vw" not in effort.only and find_spec("vowpalwabbit") is None:
         print("Vowpal Wabbit is left out; pip install '.[experiments]'")
         agents.remove("vw")
     tables, curves = [], {}
-    for title, usual, full_rules in (SCENARIOS[one] for one in parts if one in SCENARIOS):
+    for title, usual, full_rules in (SCENARIOS[name] for name in parts if name in SCENARIOS):
         print(title, flush=True)
         worlds, rules = _available(selected(all_worlds, usual)), full_rules
         if effort.size == "quick":
@@ -114,7 +114,7 @@ def _table(title: str, worlds: Sequence[str], scores: Mapping[str, F64]) -> Tabl
     if len(worlds) > 1:
         worlds = [*worlds, "mean"]
         scores = {name: np.vstack([own, own.mean(axis=0)]) for name, own in scores.items()}
-    rows = [(AGENTS[name][0], *(mean(one, 1) for one in own)) for name, own in scores.items()]
+    rows = [(AGENTS[name][0], *(mean(values, 1) for values in own)) for name, own in scores.items()]
     if {"trilith", "vw"} <= scores.keys():
         pairs = zip(scores["trilith"], scores["vw"], strict=True)
         rows.append(("Trilith minus SquareCB", *(gain(ours, theirs, 1) for ours, theirs in pairs)))
@@ -131,7 +131,9 @@ def _plot(agents: Sequence[str], curves: Mapping[str, tuple[int, F64]]) -> Any:
         axes = figure.add_subplot(rows, 2, number, title=title, xlabel="visits")
         xs = (np.arange(PERIODS) + 0.5) * visits / PERIODS
         for name, own in zip(agents, scores, strict=True):
-            ys, margins = np.array([(one.value, one.margin) for one in map(mean, own.T)]).T
+            ys, margins = np.array(
+                [(estimate.value, estimate.margin) for estimate in map(mean, own.T)]
+            ).T
             axes.plot(xs, ys, label=AGENTS[name][0], linewidth=2.5 if name == "trilith" else 1.2)
             axes.fill_between(xs, ys - margins, ys + margins, alpha=0.08)
         axes.set(ylabel="% of an oracle's clicks", xlim=(0, visits), ylim=(0, 100))

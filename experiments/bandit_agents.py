@@ -45,7 +45,7 @@ class Outcome(NamedTuple):
 
     @property
     def shown(self) -> list[int]:
-        return [int(self.request.items[one]) for one in self.choice.candidates]
+        return [int(self.request.items[index]) for index in self.choice.candidates]
 
 
 class Agent(Protocol):
@@ -82,7 +82,9 @@ class Trilith:
 
     def __init__(self, world: World, _seed: int, **keys: Any) -> None:
         self.world = world
-        self.items = [{"item": number, **one} for number, one in enumerate(world.items)]
+        self.items = [
+            {"item": number, **attributes} for number, attributes in enumerate(world.items)
+        ]
         kinds = {float: "numeric", list: "multi_valued"}
         features: dict[str, Any] = {
             name: kinds.get(type(value), "categorical")
@@ -97,7 +99,7 @@ class Trilith:
     def choose(self, request: Request) -> Choice:
         self.slate = self.model.choose(
             self.world.visitors[request.visitor],
-            [self.items[one] for one in request.items.tolist()],
+            [self.items[item] for item in request.items.tolist()],
             places=self.world.places,
             request_id=request.request_id,
         )
@@ -106,9 +108,10 @@ class Trilith:
     def train(self, outcomes: Sequence[Outcome]) -> None:
         self.model.partial_fit(
             [
-                self.record(one.request, item, position) | {"click": int(one.clicks[position])}
-                for one in outcomes
-                for position, item in enumerate(one.shown)
+                self.record(outcome.request, item, position)
+                | {"click": int(outcome.clicks[position])}
+                for outcome in outcomes
+                for position, item in enumerate(outcome.shown)
             ]
         )
 
@@ -136,9 +139,11 @@ class SquareCb:
             f"--{reduction}_explore_adf --squarecb -q vi --random_seed {seed} --quiet {options}".strip()
         )
         self._rng = np.random.default_rng(seed)
-        items = [{"item": number, **one} for number, one in enumerate(world.items)]
-        self._visitors = [f"{shared} |v {_vw_text(one)}" for one in _sparse(world.visitors)]
-        self._items = [f"{action} |i {_vw_text(one)}" for one in _sparse(items)]
+        items = [{"item": number, **attributes} for number, attributes in enumerate(world.items)]
+        self._visitors = [
+            f"{shared} |v {_vw_text(features)}" for features in _sparse(world.visitors)
+        ]
+        self._items = [f"{action} |i {_vw_text(features)}" for features in _sparse(items)]
 
     def choose(self, request: Request) -> Choice:
         found = self._workspace.predict(self._example(request) + ["ccb slot |"] * self._slots)
@@ -164,7 +169,7 @@ class SquareCb:
             self._workspace.learn(example)
 
     def _example(self, request: Request) -> list[str]:
-        return [self._visitors[request.visitor], *(self._items[one] for one in request.items)]
+        return [self._visitors[request.visitor], *(self._items[item] for item in request.items)]
 
 
 class LinearBandit:
@@ -175,7 +180,9 @@ class LinearBandit:
     """
 
     def __init__(self, world: World, seed: int, width: float, *, samples: bool = False) -> None:
-        rows = _sparse([{k: v for k, v in one.items() if k != "user"} for one in world.visitors])
+        rows = _sparse(
+            [{k: v for k, v in visitor.items() if k != "user"} for visitor in world.visitors]
+        )
         names = sorted({name for row in rows for name in row})
         dense = np.array([[row.get(name, 0.0) for name in names] for row in rows])
         self._inputs = np.insert(dense / len(world.visitors[0]) ** 0.5, 0, 1.0, axis=1)
@@ -192,9 +199,11 @@ class LinearBandit:
         return Choice(np.argsort(-scores)[: self._places])
 
     def train(self, outcomes: Sequence[Outcome]) -> None:
-        for one in outcomes:
-            x = self._inputs[one.request.visitor]
-            for rank, (item, click) in enumerate(zip(one.shown, one.clicks, strict=True), 1):
+        for outcome in outcomes:
+            x = self._inputs[outcome.request.visitor]
+            for rank, (item, click) in enumerate(
+                zip(outcome.shown, outcome.clicks, strict=True), 1
+            ):
                 # Recursive least squares. A click at rank r counts r times, with r times the variance.
                 direction = self._covariances[item] @ x
                 gain = direction / (rank + direction @ x)
@@ -206,7 +215,7 @@ def _sparse(records: Sequence[Record]) -> list[dict[str, float]]:
     """Encode records as named numbers: standardized floats, and a 1 for each categorical value."""
     encoded: list[dict[str, float]] = [{} for _ in records]
     for name, first in records[0].items():
-        column = [one[name] for one in records]
+        column = [record[name] for record in records]
         if isinstance(first, float):
             column = ((column - np.mean(column)) / (np.std(column) or 1.0)).tolist()
         for row, value in zip(encoded, column, strict=True):
@@ -214,7 +223,7 @@ def _sparse(records: Sequence[Record]) -> list[dict[str, float]]:
                 row[name] = value
             else:
                 values = value if isinstance(value, list) else [value]
-                row.update({f"{name}={one}": 1.0 for one in values})
+                row.update({f"{name}={value}": 1.0 for value in values})
     return encoded
 
 

@@ -51,7 +51,7 @@ class Simulation:
         self._likes = world.likes[:, order]
         # The world as agents may know it: with renumbered items, and without the likes.
         self.world = replace(
-            world, items=[world.items[one] for one in order], likes=np.zeros_like(world.likes)
+            world, items=[world.items[index] for index in order], likes=np.zeros_like(world.likes)
         )
         self._attention = rules.click_rate / (1 + np.arange(world.places))
         self._visitors = self._arrivals()

@@ -49,8 +49,8 @@ def load_world(name: str) -> World:
     if name in (CATALOG, SYNTHETIC):
         return _movie_catalog() if name == CATALOG else _synthetic()
     visitors = pq.read_table(data_file(f"worlds/{name}.parquet")).to_pylist()
-    lists = [one.pop("liked") for one in visitors]
-    likes = np.zeros((len(lists), 1 + max(max(one, default=0) for one in lists)), np.bool_)
+    lists = [visitor.pop("liked") for visitor in visitors]
+    likes = np.zeros((len(lists), 1 + max(max(items, default=0) for items in lists)), np.bool_)
     for row, liked in zip(likes, lists, strict=True):
         row[liked] = True
     places, live = (3, 20) if name.endswith("-slate") else (1, None)
@@ -89,4 +89,4 @@ def _most_frequent(ids: I64, count: int) -> I64:
 def _movielens_rows(kind: str, ids: I64) -> list[list[str]]:
     lines = data_file(f"movielens-100k/ml-100k.{kind}").read_text("latin-1").split("\n")
     rows = {line.partition("\t")[0]: line.split("\t") for line in lines}
-    return [rows[str(one)] for one in ids]
+    return [rows[str(key)] for key in ids]

@@ -101,22 +101,24 @@ def cost() -> list[float]:
                 client.send(request)
                 took.append(clock.monotonic_s() - began_s)
             pairs.append((took[1] / took[0], *took))
-    return [statistics.median(each) for each in zip(*pairs, strict=True)]
+    return [statistics.median(values) for values in zip(*pairs, strict=True)]
 
 
 def main() -> None:
     """Run everything, two streams at a time."""
     options = parse_options(__doc__ or "", seeds=4)
     settings = [(model, is_scaled) for model in MODELS for is_scaled in (False, True)]
-    tasks = [(*one, seed) for seed in range(1, options.seeds + 1) for one in settings]
+    tasks = [(*setting, seed) for seed in range(1, options.seeds + 1) for setting in settings]
     with ProcessPoolExecutor(min(2, available_cpus())) as pool:
-        each = list(pool.map(ratios, *zip(*tasks, strict=True)))
+        results = list(pool.map(ratios, *zip(*tasks, strict=True)))
     rows, metrics = [], []
     for at, (model, is_scaled) in enumerate(settings):
-        found = np.stack(each[at :: len(settings)])
+        found = np.stack(results[at :: len(settings)])
         worst = np.abs(found - 1).max(axis=2)
         means = [mean_of(worst[:, window].tolist()) for window in range(BEFORE - 1, WINDOWS)]
-        texts = [f"{100 * one.value:.1f} ± {100 * one.margin:.1f} %" for one in means]
+        texts = [
+            f"{100 * estimate.value:.1f} ± {100 * estimate.margin:.1f} %" for estimate in means
+        ]
         rows.append([model, "scaled" if is_scaled else "", *texts])
         metrics.append({"model": model, "scaled": is_scaled, "ratios": found.mean(axis=0).tolist()})
     show(["", "", "before", "the rate triples", "after", "later"], rows)
@@ -133,10 +135,10 @@ def plot(metrics: list[dict[str, Any]]) -> Figure:
     every = figure.subplots(1, len(MODELS), sharey=True)
     for axes, model in zip(every, MODELS, strict=True):
         axes.axhspan(0.98, 1.02, color="green", alpha=0.15)
-        for one in metrics:
-            if one["model"] == model:
-                lines = axes.plot(one["ratios"], color="C0" if one["scaled"] else "C1", marker=".")
-                lines[0].set_label("scaled" if one["scaled"] else "without scaling")
+        for row in metrics:
+            if row["model"] == model:
+                lines = axes.plot(row["ratios"], color="C0" if row["scaled"] else "C1", marker=".")
+                lines[0].set_label("scaled" if row["scaled"] else "without scaling")
         axes.set(title=model, xlabel=f"window of {WINDOW:,} records")
         axes.set_xticks(range(WINDOWS))
         axes.grid(alpha=0.3)

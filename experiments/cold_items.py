@@ -46,7 +46,7 @@ def ratings_of(ratings: str, films: str, separator: str) -> dict[str, Any]:
             if line[:1].isdigit()
         ]
 
-    titles = {int(one[0]): one[1] for one in fields((data_folder() / films).read_bytes())}
+    titles = {int(row[0]): row[1] for row in fields((data_folder() / films).read_bytes())}
     rows = np.array(fields(gzip.decompress((data_folder() / ratings).read_bytes())), np.int64)
     user, film, rating, ts = rows[np.argsort(rows[:, 3], kind="stable")].T
     _, first, own = np.unique(film, return_index=True, return_inverse=True)
@@ -57,7 +57,7 @@ def ratings_of(ratings: str, films: str, separator: str) -> dict[str, Any]:
         "ts": ts,
         "cold": ts - ts[first][own] <= COLD_S,
     }
-    return columns | {"title": [titles[one] for one in film.tolist()]}
+    return columns | {"title": [titles[film_id] for film_id in film.tolist()]}
 
 
 def predicted(file: Path, seed: int, *, titles: bool) -> Any:
@@ -83,14 +83,14 @@ def predicted(file: Path, seed: int, *, titles: bool) -> Any:
 
 def gauc(users: Any, labels: Any, scores: Any) -> float:
     """The AUC of each user who has both labels, weighted by their examples."""
-    each, weights = [], []
+    aucs, weights = [], []
     for user in np.unique(users):
         own = users == user
         pairs = scores[own & labels][:, None] - scores[own & ~labels]
         if pairs.size:
-            each.append((np.sign(pairs).mean() + 1) / 2)
+            aucs.append((np.sign(pairs).mean() + 1) / 2)
             weights.append(own.sum())
-    return float(np.average(each, weights=weights))
+    return float(np.average(aucs, weights=weights))
 
 
 def main() -> None:
@@ -106,10 +106,11 @@ def main() -> None:
                     predicted(file, seed, titles=how == "titles") for seed in range(options.seeds)
                 ]
                 for which, own in (("new", columns["cold"]), ("others", ~columns["cold"])):
-                    each = [
-                        gauc(columns["user"][own], columns["liked"][own], one[own]) for one in runs
+                    aucs = [
+                        gauc(columns["user"][own], columns["liked"][own], scores[own])
+                        for scores in runs
                     ]
-                    found.setdefault(f"{name}, {own.sum():,} {which}", {})[how] = each
+                    found.setdefault(f"{name}, {own.sum():,} {which}", {})[how] = aucs
     report_gains(options.out, "cold_items", "GAUC", found)
 
 

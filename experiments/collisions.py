@@ -26,8 +26,10 @@ IDS = ("user", "movie")
 def hashed(ids: Any, space: int) -> Any:
     """int64[n] -> int64[n]."""
     each_once, places = np.unique(ids, return_inverse=True)
-    digests = (hashlib.md5(str(one).encode(), usedforsecurity=False) for one in each_once.tolist())
-    return np.array([int(one.hexdigest(), 16) % space for one in digests])[places]
+    digests = (
+        hashlib.md5(str(value).encode(), usedforsecurity=False) for value in each_once.tolist()
+    )
+    return np.array([int(digest.hexdigest(), 16) % space for digest in digests])[places]
 
 
 def run(space: int | None, seed: int, part: int, passes: int) -> list[float]:
@@ -53,13 +55,13 @@ def find(effort: Effort) -> Finding:
     found = each(run, SPACES, effort.seeds, [part], [passes])[:, :, 0, 0]
     figure, [axes] = panels([""], "passes", "AUC")
     rows = []
-    for space, one in zip(SPACES, found, strict=True):
+    for space, result in zip(SPACES, found, strict=True):
         name = "no hashing" if space is None else f"{space:,}"
-        users, films, row_bytes, used = one[:, :4].mean(axis=0)
+        users, films, row_bytes, used = result[:, :4].mean(axis=0)
         memory = f"{row_bytes * (used if space is None else len(IDS) * space) / 1e6:.1f} MB"
-        areas = mean(one[:, 4]), mean(one[:, -1]), gain(one[:, -1], found[0, :, -1])
+        areas = mean(result[:, 4]), mean(result[:, -1]), gain(result[:, -1], found[0, :, -1])
         rows.append((name, f"{100 * users:.1f} %, {100 * films:.1f} %", memory, *areas))
-        curve(axes, range(1, passes + 1), [mean(of_pass) for of_pass in one[:, 4:].T], name)
+        curve(axes, range(1, passes + 1), [mean(of_pass) for of_pass in result[:, 4:].T], name)
     axes.locator_params(axis="x", integer=True)
     axes.legend(
         title="hash space", frameon=False, fontsize=8, loc="center left", bbox_to_anchor=(1, 0.5)

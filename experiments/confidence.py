@@ -50,7 +50,7 @@ def run(seed: int, size: int) -> Any:
     squares = (log_odds(response.probabilities) - log_odds(truth)) ** 2
     low, high = response.interval(0.8)
     halves = (_learned(past.filter(rng.random(size) < 0.5)) for _ in range(MODELS))
-    spread = np.std([log_odds(one.predict(requested)) for one in halves], axis=0)
+    spread = np.std([log_odds(model.predict(requested)) for model in halves], axis=0)
 
     def by_fifth(values: Any, by: Any) -> Any:
         return values[np.argsort(by, kind="stable")].reshape(len(FIFTHS), -1).mean(axis=1)
@@ -70,7 +70,9 @@ def run(seed: int, size: int) -> Any:
 def find(effort: Effort) -> Finding:
     found = each(run, effort.seeds, [effort.of(2_000, 200_000, 2_000_000)])[:, 0]
     said, error, inside, by_models = (found[:, at].T for at in range(4))
-    columns = [[mean(one, 2) for one in each_fifth] for each_fifth in (said, error, by_models)]
+    columns = [
+        [mean(values, 2) for values in each_fifth] for each_fifth in (said, error, by_models)
+    ]
     figure, [axes] = panels([""], "quintile of predictions", "log-odds, root mean square")
     headings = (
         "predicted standard deviation",
@@ -80,5 +82,5 @@ def find(effort: Effort) -> Finding:
     for column, heading in zip(columns, headings, strict=True):
         curve(axes, FIFTHS, column, heading)
     axes.set_ylim(bottom=0)
-    rows = list(zip(FIFTHS, *columns, [mean(one, 0, "%") for one in inside], strict=True))
+    rows = list(zip(FIFTHS, *columns, [mean(values, 0, "%") for values in inside], strict=True))
     return Finding([Table(("quintile", *headings, "coverage of the 80% interval"), rows)], figure)

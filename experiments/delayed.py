@@ -104,7 +104,7 @@ def backtest(name: str) -> tuple[float, float, float]:
         Path(folder, "job.yaml").write_text(json.dumps(job))
         subprocess.run(command, cwd=folder, check=True, stdout=subprocess.DEVNULL)  # noqa: S603
         result = json.loads(Path(folder, "out.json").read_text())
-    methods = {one["name"]: one for one in result["methods"]}
+    methods = {method["name"]: method for method in result["methods"]}
     excess = methods["LightGBM"]["against_online"]["loss"]
     return methods["online"]["loss"], excess["value"], excess["margin"]
 

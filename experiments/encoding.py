@@ -40,10 +40,10 @@ def find(effort: Effort) -> Finding:
     rows: list[Any] = [
         (
             f"{kind}, {encoding}",
-            f"{one[0, at, 0]:.0f} of {one[0, 0, 0]:.0f}",
-            change(one[:, at, 1], one[:, 0, 1], 4),
+            f"{result[0, at, 0]:.0f} of {result[0, 0, 0]:.0f}",
+            change(result[:, at, 1], result[:, 0, 1], 4),
         )
-        for kind, one in zip(KINDS, found, strict=True)
+        for kind, result in zip(KINDS, found, strict=True)
         for at, encoding in enumerate(ENCODINGS)
         if at
     ]

@@ -31,7 +31,7 @@ def find(effort: Effort) -> Finding:
     rows: list[Any] = []
     for name, (never, *others) in zip(NAMES, found, strict=True):
         changes = [
-            [change(one[:, at], never[:, at], digits) for one in others]
+            [change(result[:, at], never[:, at], digits) for result in others]
             for at, digits in enumerate((1, 0, 2))
         ]
         count, size, loss = never.mean(axis=0)

@@ -112,25 +112,25 @@ def tune(baseline: str, world: str) -> Tuning:
         return play(site, WORLDS[world], BASELINES[baseline](site, 0, tuning), 0).clicks
 
     for name, values in grid.items():
-        best = max((best._replace(**{name: one}) for one in values), key=clicks)
+        best = max((best._replace(**{name: value}) for value in values), key=clicks)
     return best
 
 
 def find(effort: Effort) -> Finding:
     known = (*SCENARIOS, *WORLDS, *AGENTS)
-    if unknown := [one for one in effort.only if one not in known]:
+    if unknown := [name for name in effort.only if name not in known]:
         raise UnknownPartError(f"--only: unknown {unknown[0]}; use {', '.join(known)}")
 
     def selected(names: Sequence[str], among: Mapping[str, Any]) -> list[str]:
         is_named = not among.keys().isdisjoint(effort.only)
-        return [one for one in names if one in effort.only or not is_named]
+        return [name for name in names if name in effort.only or not is_named]
 
     tables, plots = [], []
     for part in selected([*SCENARIOS], SCENARIOS):
         title, all_worlds, usual, usual_agents, changes = SCENARIOS[part]
         names, agents = selected(all_worlds, WORLDS), selected(usual_agents, AGENTS)
         if effort.size != "full" and WORLDS.keys().isdisjoint(effort.only):
-            names = [one for one in names if one in usual]
+            names = [name for name in names if name in usual]
         if effort.size == "quick":
             names, changes = names[:1], {**changes, "requests": 300}
         if not (names and agents):
@@ -153,14 +153,14 @@ def find(effort: Effort) -> Finding:
 
 def _clicks_table(title: str, worlds: Sequence[str], agents: Sequence[str], found: F64) -> Table:
     """Tabulate the outcomes, float64[worlds, agents, seeds, 3], and the feed's lead over its closest rivals."""
-    rivals = [one for one in ("recommender", "two-stages") if {one, "trilith"} <= {*agents}]
+    rivals = [rival for rival in ("recommender", "two-stages") if {rival, "trilith"} <= {*agents}]
     rows = []
     for world, own in zip(worlds, found[..., 0], strict=True):
         clicks = dict(zip(agents, own, strict=True))
-        leads = [change(clicks["trilith"], clicks[one].clip(1e-9), 0) for one in rivals]
-        rows.append((world, *(mean(one, 3) for one in own), *leads))
-    versus = [f"feed versus {one.replace('-', ' ')}" for one in rivals]
-    return Table((title, *(AGENTS[one] for one in agents), *versus), rows)
+        leads = [change(clicks["trilith"], clicks[rival].clip(1e-9), 0) for rival in rivals]
+        rows.append((world, *(mean(values, 3) for values in own), *leads))
+    versus = [f"feed versus {rival.replace('-', ' ')}" for rival in rivals]
+    return Table((title, *(AGENTS[agent] for agent in agents), *versus), rows)
 
 
 def _new_items_table(title: str, worlds: Sequence[str], agents: Sequence[str], found: F64) -> Table:
@@ -181,7 +181,9 @@ def _plot(title: str, worlds: Sequence[str], clicks: Mapping[str, F64]) -> Any:
     scale = 100 / clicks[base].mean(axis=1, keepdims=True).clip(1e-9)
     height, places = 0.8 / len(clicks), np.arange(len(worlds))
     for at, (agent, own) in enumerate(clicks.items()):
-        values, margins = np.array([(one.value, one.margin) for one in map(mean, scale * own)]).T
+        values, margins = np.array(
+            [(estimate.value, estimate.margin) for estimate in map(mean, scale * own)]
+        ).T
         ys, thin = places + height * (at + 0.5) - 0.4, {"linewidth": 0.7}
         axes.barh(ys, values, height, xerr=margins, error_kw=thin, label=AGENTS[agent])
     axes.axvline(100, color="gray", linewidth=0.8)

@@ -83,7 +83,7 @@ class Trilith:
             "time": times_us,
         }
         if self._has_genres:
-            columns["genres"] = [self._site.genres[one] for one in items.tolist()]
+            columns["genres"] = [self._site.genres[item] for item in items.tolist()]
         if self._has_gender:
             columns["gender"] = pa.array(map(self._site.genders.get, visitors), pa.string())
         if self._has_label:
@@ -108,7 +108,7 @@ class Trilith:
             self._ids.append(f"{self._seed}-{self._requests}")
             context = {"gender": self._site.genders[user]} if self._has_gender else {}
             best = self._model.recommend({"user": user, **context}, K, request_id=self._ids[-1])
-            slates.append([int(one) for one in best.items])
+            slates.append([int(item) for item in best.items])
         return np.array(slates)
 
     def add_feedback(self, users: I64, slates: I64, clicked: Bool, times_s: F64) -> None:
@@ -162,7 +162,7 @@ class Popularity:
         self._counts *= np.maximum(0.5 ** (max(now_s - self._now_s, 0) / self._lives_s), 1e-3)
         self._now_s = now_s
         weights = 0.5 ** ((now_s - events.times_s) / self._lives_s)
-        self._counts[0] += [np.bincount(events.items, one, self._size) for one in weights]
+        self._counts[0] += [np.bincount(events.items, weight, self._size) for weight in weights]
         self._remember(events)
 
     def _remember(self, events: Events) -> None:
@@ -193,7 +193,7 @@ class Popularity:
             trials = self._rng.choice(on_trial, self._tuning.trials, replace=False)
             spare = self._rng.choice(listed, 2 * K, replace=False)
             others = dict.fromkeys([*ranked.tolist(), *spare.tolist()])
-            kept = [one for one in others if one not in trials][: K - len(trials)]
+            kept = [item for item in others if item not in trials][: K - len(trials)]
             slates.append([*kept, *trials])
         return np.array(slates)
 
@@ -249,7 +249,7 @@ class TwoStages(ItemToItem):
         self._of_pairs: dict[int, list[Any]] = {}
 
     def _features(self, user: int, items: I64, positions: Any) -> Any:
-        found = [one[items] for one in self._of_pairs[user]]
+        found = [column[items] for column in self._of_pairs[user]]
         found += [positions, len(self._histories[user]), len(self._slates.get(user, ()))]
         return np.column_stack([*np.broadcast_arrays(*found), self._of_items[items]])
 
@@ -271,9 +271,9 @@ class TwoStages(ItemToItem):
             pools.append(pool[_top(scores[pool], len(pool))])
         if self._trees is None:
             return pools
-        inputs = np.vstack([self._features(*one, 0) for one in zip(users, pools, strict=True)])
+        inputs = np.vstack([self._features(*pair, 0) for pair in zip(users, pools, strict=True)])
         predicted = self._trees.predict(inputs, num_threads=1)
-        parts = np.split(predicted, np.cumsum([len(one) for one in pools])[:-1])
+        parts = np.split(predicted, np.cumsum([len(pool) for pool in pools])[:-1])
         return [pool[_top(own, K)] for pool, own in zip(pools, parts, strict=True)]
 
     def add_feedback(self, users: I64, slates: I64, clicked: Bool, times_s: F64) -> None:

@@ -120,7 +120,7 @@ def load_site(log: str) -> Site:
     events = Events(users, items, table["time"].to_numpy()[rows].astype(np.float64))
     if log != "ml1m-half":
         return Site(events, len(item_ids))
-    genres = {at: one.split("|") for at, one in _movielens("movies", 2, item_ids).items()}
+    genres = {at: text.split("|") for at, text in _movielens("movies", 2, item_ids).items()}
     return Site(events, len(item_ids), genres, _movielens("users", 1, user_ids))
 
 
@@ -133,8 +133,8 @@ def _renumbered(ids: I64) -> tuple[I64, I64]:
 
 def _movielens(name: str, column: int, ids: I64) -> dict[int, str]:
     lines = data_file(f"movielens-1m-half/{name}.dat").read_text("latin-1").strip().split("\n")
-    values = {int(cells[0]): cells[column] for cells in (one.split("::") for one in lines)}
-    return {at: values[one] for at, one in enumerate(ids.tolist())}
+    values = {int(cells[0]): cells[column] for cells in (line.split("::") for line in lines)}
+    return {at: values[key] for at, key in enumerate(ids.tolist())}
 
 
 def _schedule(events: Events, requests: int, rng: np.random.Generator) -> list[tuple[float, I64]]:
@@ -153,7 +153,7 @@ def _schedule(events: Events, requests: int, rng: np.random.Generator) -> list[t
         number = max(at // ROUND, free[user])
         visitors[number].append(user)
         free[user] = number + 1
-    return [(one, np.array(visitors[at])) for at, one in enumerate(times_s.tolist())]
+    return [(time_s, np.array(visitors[at])) for at, time_s in enumerate(times_s.tolist())]
 
 
 def play(site: Site, world: World, agent: Agent, seed: int) -> Outcome:
@@ -192,8 +192,10 @@ def play(site: Site, world: World, agent: Agent, seed: int) -> Outcome:
         for user, slate, chance in zip(users.tolist(), slates.tolist(), chances, strict=True):
             if len(set(slate)) != K or not is_listed[slate].all():
                 raise ValueError(f"the slate {slate} needs {K} distinct items of the catalog")
-            wanted = {one for one, at_s in likes[user].items() if abs(at_s - now_s) <= world.like_s}
-            chance[:] = ATTENTION * [one in wanted for one in slate]
+            wanted = {
+                item for item, at_s in likes[user].items() if abs(at_s - now_s) <= world.like_s
+            }
+            chance[:] = ATTENTION * [item in wanted for item in slate]
             for item in wanted:
                 if arrival[item] <= served:
                     fans[item].add(user)

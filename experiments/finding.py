@@ -95,14 +95,14 @@ class Finding(NamedTuple):
 def as_json(finding: Finding, command: str, seeds: Iterable[int]) -> dict[str, Any]:
     """All but the plot."""
 
-    def cell(one: Any) -> Any:
-        return asdict(one) if isinstance(one, Estimate) else str(one)
+    def cell(value: Any) -> Any:
+        return asdict(value) if isinstance(value, Estimate) else str(value)
 
     return {
         "command": command,
         "over": finding.over or f"seeds {', '.join(map(str, seeds))}",
         "tables": [
-            {"headings": list(headings), "rows": [[cell(one) for one in row] for row in rows]}
+            {"headings": list(headings), "rows": [[cell(value) for value in row] for row in rows]}
             for headings, rows in finding.tables
         ],
     }
@@ -112,15 +112,15 @@ def as_markdown(found: Mapping[str, Any]) -> str:
     """Of as_json()."""
 
     def line(cells: Iterable[Any]) -> str:
-        texts = (str(Estimate(**one)) if isinstance(one, dict) else one for one in cells)
+        texts = (str(Estimate(**value)) if isinstance(value, dict) else value for value in cells)
         return f"| {' | '.join(texts)} |\n"
 
     tables = [
-        line(one["headings"])
-        + "|---" * len(one["headings"])
+        line(table["headings"])
+        + "|---" * len(table["headings"])
         + "|\n"
-        + "".join(map(line, one["rows"]))
-        for one in found["tables"]
+        + "".join(map(line, table["rows"]))
+        for table in found["tables"]
     ]
     return "\n".join(
         [*tables, f"Command: `{found['command']}`. ± is a 95% interval over {found['over']}.\n"]
@@ -147,12 +147,14 @@ def with_tables(page: str, name: str, found: Mapping[str, Any]) -> str:
 
 def each(run: Callable[..., T], *choices: Sequence[Any]) -> npt.NDArray[Any]:
     """run(a, b, ...) for every combination, on all processors; an array with an axis for each choice, then those of the result."""
-    shape = [len(one) for one in choices]
-    tasks = [[one[i] for one, i in zip(choices, at, strict=True)] for at in np.ndindex(*shape)]
+    shape = [len(options) for options in choices]
+    tasks = [
+        [options[i] for options, i in zip(choices, at, strict=True)] for at in np.ndindex(*shape)
+    ]
     found: list[T] = []
     with ProcessPoolExecutor(available_cpus()) as pool:
-        for one in pool.map(run, *zip(*tasks, strict=True)):
-            found.append(one)
+        for result in pool.map(run, *zip(*tasks, strict=True)):
+            found.append(result)
             if len(found) * 10 // len(tasks) > (len(found) - 1) * 10 // len(tasks):
                 print(f"  {len(found)} of {len(tasks)} runs", file=sys.stderr, flush=True)
     flat = np.array(found)

@@ -62,11 +62,11 @@ def find(effort: Effort) -> Finding:
         theirs = each(of_surprise, RUN_HERE, range(FOLDS), [most])[..., 0]
         here = dict(zip(RUN_HERE, map(mean, theirs), strict=True))
     rows: list[Any] = [
-        (f"Surprise, {n}", f"{one:.3f}", here.get(n, "")) for n, one in PUBLISHED.items()
+        (f"Surprise, {n}", f"{value:.3f}", here.get(n, "")) for n, value in PUBLISHED.items()
     ]
     figure, [axes] = panels([""], "passes", "RMSE; lower is better")
     for kind, by_fold in zip(KINDS, found, strict=True):
-        by_pass = [mean(one) for one in by_fold.T]
+        by_pass = [mean(values) for values in by_fold.T]
         curve(axes, range(1, passes + 1), by_pass, f"Trilith, {kind}")
         rows += [(f"Trilith, {kind}, pass {n}", "", by_pass[n - 1]) for n in sorted({1, 2, passes})]
     for name, published in PUBLISHED.items():

@@ -68,7 +68,7 @@ def find(effort: Effort) -> Finding:
     found = each(run, SHARES, effort.seeds, [effort.of(20_000, 600_000, 600_000)])[:, :, 0]
     figure, [axes] = panels([""], "replay", "excess log loss")
     names = "old data", "current data"
-    columns = [[mean(one[:, at], 3) for one in found] for at in range(len(names))]
+    columns = [[mean(result[:, at], 3) for result in found] for at in range(len(names))]
     for name, column in zip(names, columns, strict=True):
         curve(axes, SHARES, column, name)
     axes.set_ylim(bottom=0)

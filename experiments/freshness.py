@@ -38,11 +38,11 @@ def find(effort: Effort) -> Finding:
     found = each(run, NAMES, effort.seeds, [loaded(NAMES, effort)])[:, :, 0]
     figure, [axes] = panels([""], "day after training", "log loss against the first day, %")
     rows = []
-    for name, one in zip(NAMES, found, strict=True):
-        by_age = [change(losses, one[:, 0], 2) for losses in one.T]
+    for name, result in zip(NAMES, found, strict=True):
+        by_age = [change(losses, result[:, 0], 2) for losses in result.T]
         curve(axes, range(1, AGES + 1), by_age, name)
         rows.append(
-            (name, by_age[1], by_age[3], by_age[-1], change(one[:, 0], one.mean(axis=1), 2))
+            (name, by_age[1], by_age[3], by_age[-1], change(result[:, 0], result.mean(axis=1), 2))
         )
     headings = (
         "log loss vs. day 1",

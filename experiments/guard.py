@@ -116,7 +116,7 @@ def poisoned(
             elif alarms and outcome.held_s is None:
                 outcome.held_s, outcome.metrics = (
                     now_s - begin_s,
-                    tuple(one.figure for one in alarms),
+                    tuple(alarm.figure for alarm in alarms),
                 )
             elif not alarms and outcome.held_s is not None and outcome.resumed_s is None:
                 if now_s > end_s:
@@ -155,10 +155,10 @@ def main() -> None:
         print(f"  seed {month.seed}: {month.alarms[:5]}")
     rows = []
     for name in POISONS:
-        own = [one for one in bad if one.poison == name]
-        held = [one.held_s for one in own if one.held_s is not None]
-        in_time = sum(one <= WINDOW_S for one in held)
-        resumed = [one.resumed_s for one in own if one.resumed_s is not None]
+        own = [trial for trial in bad if trial.poison == name]
+        held = [trial.held_s for trial in own if trial.held_s is not None]
+        in_time = sum(held_s <= WINDOW_S for held_s in held)
+        resumed = [trial.resumed_s for trial in own if trial.resumed_s is not None]
         rows.append(
             [
                 name,
@@ -166,7 +166,7 @@ def main() -> None:
                 f"{np.median(held or [np.nan]):.0f} s",
                 f"{max(held, default=np.nan):.0f} s",
                 f"{len(resumed)}, {np.median(resumed or [np.nan]):.0f} s",
-                sum(one.let_go for one in own),
+                sum(trial.let_go for trial in own),
             ]
         )
     show(
@@ -175,10 +175,18 @@ def main() -> None:
     )
     options.out.mkdir(parents=True, exist_ok=True)
     metrics = {
-        "clean": [(one.seed, one.alarms) for one in months],
+        "clean": [(trial.seed, trial.alarms) for trial in months],
         "poisoned": [
-            (one.poison, one.seed, one.held_s, one.resumed_s, one.let_go, one.metrics, one.alarms)
-            for one in bad
+            (
+                trial.poison,
+                trial.seed,
+                trial.held_s,
+                trial.resumed_s,
+                trial.let_go,
+                trial.metrics,
+                trial.alarms,
+            )
+            for trial in bad
         ],
     }
     (options.out / "guard.json").write_text(json.dumps(metrics, indent=1) + "\n")

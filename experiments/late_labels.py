@@ -135,8 +135,8 @@ def main() -> None:
     options = parse_options(__doc__ or "")
     tasks = [(way, seed) for seed in range(options.seeds) for way in WAYS]
     with ProcessPoolExecutor(min(2, available_cpus())) as pool:
-        each = list(pool.map(run, *zip(*tasks, strict=True), chunksize=len(WAYS)))
-    found = {way: each[at :: len(WAYS)] for at, way in enumerate(WAYS)}
+        outcomes = list(pool.map(run, *zip(*tasks, strict=True), chunksize=len(WAYS)))
+    found = {way: outcomes[at :: len(WAYS)] for at, way in enumerate(WAYS)}
     best = [loss for loss, _ in found[WAYS[0]]]
     rows, metrics = [], []
     for way, results in found.items():
@@ -165,11 +165,11 @@ def plot(metrics: list[dict[str, Any]]) -> Figure:
     for axes, key, scale in ((left, "above_oracle", 100.0), (right, "calibration", 1.0)):
         # No wait has no place on a logarithmic scale: those without stand beside each other at the left edge.
         edge = iter((1.6, 1.85, 2.15, 2.5))
-        for name in dict.fromkeys(one["way"] for one in metrics if one["way"] != "oracle"):
-            own = [one for one in metrics if one["way"] == name]
-            waits = [one["wait_s"] or next(edge) for one in own]
-            values = [scale * one[key].value for one in own]
-            margins = [scale * one[key].margin for one in own]
+        for name in dict.fromkeys(row["way"] for row in metrics if row["way"] != "oracle"):
+            own = [row for row in metrics if row["way"] == name]
+            waits = [row["wait_s"] or next(edge) for row in own]
+            values = [scale * row[key].value for row in own]
+            margins = [scale * row[key].margin for row in own]
             axes.errorbar(waits, values, margins, marker="o", capsize=3, label=name)
         axes.set_xscale("log")
         axes.set_xticks([2, *WAITS_S, LONGEST_S], ["0", *map(str, WAITS_S), str(LONGEST_S)])

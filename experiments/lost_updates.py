@@ -66,9 +66,9 @@ def find(effort: Effort) -> Finding:
     found = each(run, NAMES, list(FAILURES.values()), effort.seeds, [loaded(NAMES, effort)])[..., 0]
     figure, every = panels(NAMES, "AUC change from lost updates", height=2.8)
     columns = []
-    for axes, one in zip(every, found, strict=True):
-        gains = [gain(areas, one[0]) for areas in one]
+    for axes, result in zip(every, found, strict=True):
+        gains = [gain(areas, result[0]) for areas in result]
         dots(axes, list(FAILURES), gains, named=axes is every[0])
-        columns += [[mean(areas, 3) for areas in one], gains]
+        columns += [[mean(areas, 3) for areas in result], gains]
     headings = "updates lost", f"AUC, {NAMES[0]}", "change", NAMES[1], "change"
     return Finding([Table(headings, list(zip(FAILURES, *columns, strict=True)))], figure)

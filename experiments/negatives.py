@@ -47,7 +47,11 @@ def run(seed: int, size: int) -> list[tuple[float, float]]:
 
     # With all negatives there is nothing to correct.
     whole = measured(1.0, CORRECTIONS[0])
-    return [whole if rate == 1 else measured(rate, one) for one in CORRECTIONS for rate in RATES]
+    return [
+        whole if rate == 1 else measured(rate, correction)
+        for correction in CORRECTIONS
+        for rate in RATES
+    ]
 
 
 def find(effort: Effort) -> Finding:
@@ -57,9 +61,9 @@ def find(effort: Effort) -> Finding:
         ["predicted / true clicks", "AUC change from downsampling"], "negatives kept"
     )
     kept, columns = [f"{100 * rate:.0f} %" for rate in RATES], []
-    for correction, one in zip(CORRECTIONS, found.transpose(1, 2, 3, 0), strict=True):
-        ratios = [mean(of_rate[0], 3) for of_rate in one]
-        gains = [gain(of_rate[1], one[0, 1]) for of_rate in one]
+    for correction, result in zip(CORRECTIONS, found.transpose(1, 2, 3, 0), strict=True):
+        ratios = [mean(of_rate[0], 3) for of_rate in result]
+        gains = [gain(of_rate[1], result[0, 1]) for of_rate in result]
         curve(left, kept, ratios, correction)
         curve(right, kept, gains, correction)
         columns += [ratios, gains]

@@ -72,8 +72,8 @@ def of_stream(name: str, folder: Path) -> tuple[Any, float]:
     cpu_s = run([Path(sys.executable).parent / "trilith", "train", job, "--json", metrics], folder)[
         0
     ]
-    days = [one for one in json.loads(metrics.read_text())["windows"] if one["examples"]]
-    return [[one[figure] for figure in METRICS] for one in days[2:]], cpu_s
+    days = [window for window in json.loads(metrics.read_text())["windows"] if window["examples"]]
+    return [[day[figure] for figure in METRICS] for day in days[2:]], cpu_s
 
 
 def of_lightgbm(name: str, folder: Path) -> tuple[Any, float]:

@@ -38,13 +38,13 @@ def evaluate_own_log(world: str, visits: int, seed: int, **keys: Any) -> tuple[f
             pending.append((outcome, agent.slate))
         if len(pending) < batch:
             continue
-        predictions = _predictions(agent, [one.request for one, _ in pending])
-        for (one, slate), scores in zip(pending, predictions, strict=True):
+        predictions = _predictions(agent, [served.request for served, _ in pending])
+        for (served, slate), scores in zip(pending, predictions, strict=True):
             best = np.argsort(-scores, kind="stable")[:places]
-            true_clicks += site.click_probabilities(one.request, best).sum()
+            true_clicks += site.click_probabilities(served.request, best).sum()
             shown = scores[slate.candidates]
             columns.append(
-                (one.clicks, slate.propensities, slate.greedy, shown, slate.greedy_scores)
+                (served.clicks, slate.propensities, slate.greedy, shown, slate.greedy_scores)
             )
         pending = []
     log = LoggedChoices(np.repeat(np.arange(len(columns)), places), *np.hstack(columns))
@@ -53,7 +53,9 @@ def evaluate_own_log(world: str, visits: int, seed: int, **keys: Any) -> tuple[f
 
 def _predictions(agent: Trilith, requests: Sequence[Request]) -> F64:
     """Return the click probabilities that a server would predict, float64[requests, candidates]."""
-    records = [agent.record(one, item, 0) for one in requests for item in one.items.tolist()]
+    records = [
+        agent.record(request, item, 0) for request in requests for item in request.items.tolist()
+    ]
     found = agent.model.predict(pa.Table.from_pylist(records))
     return found.reshape(len(requests), -1).astype(np.float64)
 
@@ -61,14 +63,25 @@ def _predictions(agent: Trilith, requests: Sequence[Request]) -> F64:
 def _trial(world: str, visits: int, seed: int) -> list[float]:
     truth, found = evaluate_own_log(world, visits, seed)
     estimates = found.ips, found.snips, found.doubly_robust
-    return [truth, *(one is not None and one.low <= truth <= one.high for one in estimates)]
+    return [
+        truth,
+        *(
+            interval is not None and interval.low <= truth <= interval.high
+            for interval in estimates
+        ),
+    ]
 
 
 def own_log_coverage(worlds: Sequence[str], visits: int = 1_000, trials: int = 100) -> Table:
     """Return each estimator's coverage over independent runs of evaluate_own_log()."""
     means = each(_trial, worlds, [visits], range(1, trials + 1))[:, 0].mean(axis=1)
     rows = [
-        (name, load_world(name).places, f"{truth:.2f}", *(f"{100 * one:.0f} %" for one in shares))
+        (
+            name,
+            load_world(name).places,
+            f"{truth:.2f}",
+            *(f"{100 * share:.0f} %" for share in shares),
+        )
         for name, (truth, *shares) in zip(worlds, means, strict=True)
     ]
     title = f"the default policy's log of {visits:,} requests"
@@ -122,8 +135,10 @@ def open_bandit(name: str) -> Campaign:
     own = float(clicks.mean())
     held = {}
     for kind in ("ips", "snips", "doubly_robust"):
-        each = [getattr(one, kind) for one in found]
-        held[kind] = float(np.mean([one.low <= own <= one.high for one in each]))
+        estimates = [getattr(result, kind) for result in found]
+        held[kind] = float(
+            np.mean([interval.low <= own <= interval.high for interval in estimates])
+        )
     return Campaign(name, own, held)
 
 
@@ -151,10 +166,10 @@ def open_bandit_coverage() -> Table:
     """Return each estimator's coverage on the three logs of the Open Bandit Dataset."""
     rows = [
         (
-            one.name,
-            f"{1_000 * one.own:.1f}",
-            *(f"{100 * share:.0f} %" for share in one.held.values()),
+            result.name,
+            f"{1_000 * result.own:.1f}",
+            *(f"{100 * share:.0f} %" for share in result.held.values()),
         )
-        for one in map(open_bandit, ("all", "men", "women"))
+        for result in map(open_bandit, ("all", "men", "women"))
     ]
     return Table(("Open Bandit Dataset", "clicks per 1,000", *_headings(TRIALS)), rows)

@@ -158,11 +158,13 @@ class OnlineModel:
 
     def _earlier(self, span: Span) -> Batch:
         """What was learned from some records."""
-        each = self._past[0].end
-        pieces = self._past[span.begin // each : -(-span.end // each)]
+        piece_size = self._past[0].end
+        pieces = self._past[span.begin // piece_size : -(-span.end // piece_size)]
         pieces[-1] = pieces[-1].split_at(span.end)[0]
         pieces[0] = pieces[0].split_at(span.begin)[1]
-        return concatenated([one.batch for one in prepare(pieces, self._examples, SystemClock())])
+        return concatenated(
+            [prepared.batch for prepared in prepare(pieces, self._examples, SystemClock())]
+        )
 
 
 def _times(records: pa.RecordBatch) -> I64:

@@ -88,13 +88,13 @@ def find(effort: Effort) -> Finding:
             0, 0, :, :, 0
         ]
         rows = []
-        for (name, setting), one in zip(SETTINGS.items(), found, strict=True):
+        for (name, setting), result in zip(SETTINGS.items(), found, strict=True):
             used, (worse, lossier) = (
-                mean(one[:, 0], 0),
-                (change(one[:, at], found[0, :, at], 2) for at in (1, 2)),
+                mean(result[:, 0], 0),
+                (change(result[:, at], found[0, :, at], 2) for at in (1, 2)),
             )
             rate = f"{best[setting.kind]:g}" if setting.kind in best else ""
-            rows.append((name, rate, f"{used.value:,.0f}", mean(1 - one[:, 1]), worse, lossier))
+            rows.append((name, rate, f"{used.value:,.0f}", mean(1 - result[:, 1]), worse, lossier))
             shape = {"ftrl": "o", "adagrad": "s", "kalman": "*"}.get(setting.kind, "^")
             axes.errorbar(used.value, worse.value, worse.margin, fmt=shape, label=name)
         axes.set_xlim(left=0)

@@ -30,7 +30,10 @@ def curve(
     axes: Any, xs: Sequence[Any], found: Sequence[Estimate], label: str | None = None
 ) -> None:
     """Estimates along an axis of numbers or names."""
-    values, margins = [one.value for one in found], [one.margin for one in found]
+    values, margins = (
+        [estimate.value for estimate in found],
+        [estimate.margin for estimate in found],
+    )
     axes.errorbar(xs, values, margins, marker="o", markersize=4, capsize=2, label=label)
     if label is not None:
         axes.legend(frameon=False, fontsize=8)
@@ -38,10 +41,13 @@ def curve(
 
 def dots(axes: Any, names: Sequence[str], found: Sequence[Estimate], *, named: bool = True) -> None:
     """Estimates one below the other. named: whether the names are shown."""
-    values, margins = [one.value for one in found], [one.margin for one in found]
+    values, margins = (
+        [estimate.value for estimate in found],
+        [estimate.margin for estimate in found],
+    )
     axes.errorbar(values, range(len(names)), xerr=margins, fmt="o", capsize=2)
     axes.set_yticks(range(len(names)), names if named else [""] * len(names))
     axes.set_ylim(len(names) - 0.5, -0.5)
     axes.locator_params(axis="x", nbins=5)
-    if any(one.signed for one in found):
+    if any(estimate.signed for estimate in found):
         axes.axvline(0, color="gray", linewidth=0.8)

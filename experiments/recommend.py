@@ -80,7 +80,7 @@ def trilith_top(log: Log, requests: Requests) -> I64:
             exclude=log.excluded(event).tolist(),
             include_had=True,
         )
-        row[: len(best.items)] = [int(one) for one in best.items]
+        row[: len(best.items)] = [int(item) for item in best.items]
     return top
 
 
@@ -89,10 +89,13 @@ def _code_version(*, of_trilith: bool) -> bytes:
     here, package = Path(__file__), Path(trilith.__file__).parent
     files = [here.with_name("interaction_logs.py")]
     if of_trilith:
-        files += [here, *sorted(one for name in _ENGINE for one in (package / name).rglob("*.py"))]
+        files += [
+            here,
+            *sorted(path for name in _ENGINE for path in (package / name).rglob("*.py")),
+        ]
     else:
         files.append(here.with_name("recommend_baselines.py"))
-    return hashlib.sha256(b"".join(one.read_bytes() for one in files)).digest()
+    return hashlib.sha256(b"".join(path.read_bytes() for path in files)).digest()
 
 
 def _measure(name: str, methods: Sequence[str], effort: Effort) -> dict[str, F64]:
@@ -140,7 +143,9 @@ def over_requests(values: Any, *, signed: bool = False) -> Estimate:
 def _replay_table(results: Results, methods: Sequence[str], metric: str) -> Table:
     columns = []
     for found in results.values():
-        own = {name: np.sign(one) if metric == "HR" else one for name, one in found.items()}
+        own = {
+            name: np.sign(values) if metric == "HR" else values for name, values in found.items()
+        }
         column = [over_requests(own[name]) for name in methods]
         if (ours := own.pop("trilith", None)) is not None and own:
             column.append(over_requests(ours - max(own.values(), key=np.mean), signed=True))
@@ -156,14 +161,18 @@ def _leave_last_out_table(results: Results, methods: Sequence[str]) -> Table:
         for name, known in PUBLISHED.items()
     ]
     for name in methods:
-        each = [one for found in results.values() for one in (found[name] > 0, found[name])]
-        rows.append(["popular" if name == "popular" else METHODS[name], *map(over_requests, each)])
-    headings = [one for log in results for one in (f"{LOGS[log]}, HR@{K}", f"NDCG@{K}")]
+        columns = [
+            values for found in results.values() for values in (found[name] > 0, found[name])
+        ]
+        rows.append(
+            ["popular" if name == "popular" else METHODS[name], *map(over_requests, columns)]
+        )
+    headings = [heading for log in results for heading in (f"{LOGS[log]}, HR@{K}", f"NDCG@{K}")]
     return Table(("leave-last-out", *headings), rows)
 
 
 def find(effort: Effort) -> Finding:
-    if unknown := [one for one in effort.only if one not in LOGS | METHODS]:
+    if unknown := [name for name in effort.only if name not in LOGS | METHODS]:
         raise UnknownPartError(f"--only: unknown {unknown[0]}; use {', '.join(LOGS | METHODS)}")
     usual = ["yoochoose", "beauty-loo"] if effort.size == "quick" else list(LOGS)
     logs = [name for name in LOGS if name in effort.only] or usual
@@ -172,12 +181,12 @@ def find(effort: Effort) -> Finding:
     _code_version(of_trilith=True)  # before a long run, during which files may be edited
     replayed = {name: _measure(name, methods, effort) for name in logs if "-loo" not in name}
     last_out = {name: _measure(name, few, effort) for name in logs if "-loo" in name}
-    tables = [_replay_table(replayed, methods, one) for one in ("HR", "NDCG") if replayed]
+    tables = [_replay_table(replayed, methods, metric) for metric in ("HR", "NDCG") if replayed]
     tables += [_leave_last_out_table(last_out, few)] if last_out else []
     hits = {
-        f"{LOGS[log]}: {METHODS[name]}": over_requests(one > 0)
+        f"{LOGS[log]}: {METHODS[name]}": over_requests(values > 0)
         for log, found in (replayed or last_out).items()
-        for name, one in found.items()
+        for name, values in found.items()
     }
     figure, [axes] = panels([""], f"HR@{K}; higher is better", height=1 + 0.2 * len(hits))
     dots(axes, list(hits), list(hits.values()))

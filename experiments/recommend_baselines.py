@@ -37,7 +37,8 @@ class Baselines:
         self._log, self._tuning, self._test, self._fits = log, tuning, test, fits
         choices = [np.inf] if log.is_leave_last_out else _HALF_LIVES_S
         self._half_life_s = max(
-            choices, key=lambda one: gains(log, tuning, _popular(log, tuning, one)).mean()
+            choices,
+            key=lambda half_life_s: gains(log, tuning, _popular(log, tuning, half_life_s)).mean(),
         )
 
     def popular(self) -> tuple[I64, str]:
@@ -75,7 +76,7 @@ class Baselines:
     def _best(
         self, run: Callable[..., I64], requests: Requests, grid: Sequence[Any]
     ) -> tuple[Any, float]:
-        found = [gains(self._log, requests, run(requests, _FADES, *one)) for one in grid]
+        found = [gains(self._log, requests, run(requests, _FADES, *setting)) for setting in grid]
         setting, fade = divmod(int(np.mean(found, axis=2).argmax()), len(_FADES))
         return grid[setting], _FADES[fade]
 
@@ -91,8 +92,8 @@ def _log_counts(log: Log, requests: Requests, half_life_s: float) -> Iterator[An
 
 
 def _popular(log: Log, requests: Requests, half_life_s: float) -> I64:
-    each = zip(requests.events, _log_counts(log, requests, half_life_s), strict=True)
-    return np.vstack([top_items(counts[None], log.excluded(event)) for event, counts in each])
+    pairs = zip(requests.events, _log_counts(log, requests, half_life_s), strict=True)
+    return np.vstack([top_items(counts[None], log.excluded(event)) for event, counts in pairs])
 
 
 def _weights(fades: Sequence[float], size: int) -> F32:

@@ -72,16 +72,16 @@ def hit_rates(log: Log, workers: int, *, by_user: bool) -> tuple[float, float]:
 def compare(name: str) -> Figures:
     """Return a log's hit rates with one worker, and the ratios of several workers to them."""
     log = read_log(name)
-    one = hit_rates(log, 1, by_user=True)
-    notify(f"{name}, 1 worker: HR@10 {one[0]:.3f}, progressive {one[1]:.3f}")
-    metrics = {f"{name}_hr": one[0], f"{name}_progressive": one[1]}
+    single = hit_rates(log, 1, by_user=True)
+    notify(f"{name}, 1 worker: HR@10 {single[0]:.3f}, progressive {single[1]:.3f}")
+    metrics = {f"{name}_hr": single[0], f"{name}_progressive": single[1]}
     for split in ("by_user", "round_robin"):
         many = hit_rates(log, WORKERS, by_user=split == "by_user")
         notify(
             f"{name}, {WORKERS} workers, {split}: HR@10 {many[0]:.3f}, progressive {many[1]:.3f}"
         )
-        metrics[f"{name}_{split}_ratio"] = many[0] / one[0]
-        metrics[f"{name}_{split}_progressive_ratio"] = many[1] / one[1]
+        metrics[f"{name}_{split}_ratio"] = many[0] / single[0]
+        metrics[f"{name}_{split}_progressive_ratio"] = many[1] / single[1]
     return metrics
 
 

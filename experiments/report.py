@@ -63,7 +63,7 @@ def parse_options(description: str, *, seeds: int = 6, quick: str | None = None)
 
 def show(headings: Sequence[str], rows: Sequence[Sequence[object]]) -> None:
     """A table of texts, aligned."""
-    table = [[str(each) for each in row] for row in (headings, *rows)]
+    table = [[str(cell) for cell in row] for row in (headings, *rows)]
     widths = [max(map(len, column)) for column in zip(*table, strict=True)]
     for row in table:
         print("  ".join(text.ljust(width) for text, width in zip(row, widths, strict=True)))

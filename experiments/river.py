@@ -57,9 +57,12 @@ def run(name: str, seed: int, most: int) -> float:
 
 def find(effort: Effort) -> Finding:
     most = effort.of(3_000, len(stars()), len(stars()))
-    found = [mean(one) for one in each(run, MODELS, effort.seeds, [most])[..., 0]]
+    found = [mean(values) for values in each(run, MODELS, effort.seeds, [most])[..., 0]]
     names = [name if name in PUBLISHED else f"Trilith, {name}" for name in MODELS]
-    rows = [(name, PUBLISHED.get(name, ""), one) for name, one in zip(names, found, strict=True)]
+    rows = [
+        (name, PUBLISHED.get(name, ""), estimate)
+        for name, estimate in zip(names, found, strict=True)
+    ]
     figure, [axes] = panels([""], "progressive RMSE; lower is better", height=2.2)
     dots(axes, names, found)
     return Finding([Table(("model", "RMSE, published", "RMSE, measured"), rows)], figure)

@@ -36,7 +36,9 @@ def served_predictions(model: Mapping[str, Any], log: pa.Table, delay_s: int) ->
     log: The features, `label`, and the time `ts` in seconds, in time order.
     """
     times_s, labels = log["ts"].to_numpy(), log["label"].to_numpy()
-    columns = [one["name"] for one in model["features"] if one["name"] in log.column_names]
+    columns = [
+        feature["name"] for feature in model["features"] if feature["name"] in log.column_names
+    ]
     known_before = np.searchsorted(times_s + delay_s, times_s, side="right")
     predictions, sent = np.empty(len(log)), 0
     with (

@@ -155,11 +155,17 @@ def find(effort: Effort) -> Finding:
     figure, every = panels(NAMES, "log loss vs. daily sync")
     names, tables = [way.name for way in WAYS], []
     for axes, stream, by_way in zip(every, NAMES, found, strict=True):
-        gains = [gain(one[:, 1], by_way[DAILY, :, 1]) for one in by_way]
+        gains = [gain(result[:, 1], by_way[DAILY, :, 1]) for result in by_way]
         dots(axes, names, gains, named=axes is every[0])
         rows = [
-            (name, mean(one[:, 0], 3), mean(one[:, 1], 3), against, f"{one[:, 2].mean():.1f} s")
-            for name, one, against in zip(names, by_way, gains, strict=True)
+            (
+                name,
+                mean(result[:, 0], 3),
+                mean(result[:, 1], 3),
+                against,
+                f"{result[:, 2].mean():.1f} s",
+            )
+            for name, result, against in zip(names, by_way, gains, strict=True)
         ]
         tables.append(
             Table((stream, "AUC", "log loss", "log loss vs. daily sync", "CPU time"), rows)

@@ -43,10 +43,10 @@ def find(effort: Effort) -> Finding:
     found = each(run, NAMES, effort.seeds, [loaded(NAMES, effort)])[:, :, 0]
     figure, every = panels(NAMES, "sync interval", "AUC above a model that is never synced")
     columns = []
-    for axes, one in zip(every, found, strict=True):
-        gains = [gain(areas, one[:, 0]) for areas in one.T]
+    for axes, result in zip(every, found, strict=True):
+        gains = [gain(areas, result[:, 0]) for areas in result.T]
         curve(axes, list(INTERVALS_S), gains)
-        columns += [[mean(areas, 3) for areas in one.T], gains]
+        columns += [[mean(areas, 3) for areas in result.T], gains]
     rows = [
         (name, PUBLISHED.get(name, ""), *cells)
         for name, *cells in zip(INTERVALS_S, *columns, strict=True)

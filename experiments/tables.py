@@ -73,17 +73,17 @@ def fit_vw(x: Any, y: Any, ids: list[str]) -> Any:
             for name, values in known.items()
         ]
         pattern = " ".join(f"|{chr(ord('a') + at)} id%d" for at in range(len(codes)))
-        return [pattern % row for row in zip(*(one.tolist() for one in codes), strict=True)]
+        return [pattern % row for row in zip(*(column.tolist() for column in codes), strict=True)]
 
     with tempfile.TemporaryDirectory() as folder:
         text = "".join(
-            f"{1 if label else -1} {one}\n" for label, one in zip(y, lines(x), strict=True)
+            f"{1 if label else -1} {line}\n" for label, line in zip(y, lines(x), strict=True)
         )
         Path(folder, "train").write_text(text)
         model = Workspace(
             f"-d {folder}/train -q :: -b 22 --loss_function logistic --link logistic --quiet"
         )
-    return lambda rows: [model.predict(one) for one in lines(rows)]
+    return lambda rows: [model.predict(line) for line in lines(rows)]
 
 
 METHODS: dict[str, Any] = {
@@ -120,16 +120,16 @@ def find(effort: Effort) -> Finding:
         for method, runs in found.items()
     ]
     ours, theirs = found["Trilith, default"], found["CatBoost"]
-    gaps = [one[1] - other[1] for one, other in zip(ours, theirs, strict=True)]
-    excess = [Estimate(one.mean(), 1.96 * one.std() / len(one) ** 0.5, signed=True) for one in gaps]
+    gaps = [own[1] - other[1] for own, other in zip(ours, theirs, strict=True)]
+    excess = [Estimate(gap.mean(), 1.96 * gap.std() / len(gap) ** 0.5, signed=True) for gap in gaps]
     quality.append(("Default minus CatBoost, log loss", *excess))
-    times = [(method, *(f"{one[2]:.1f}" for one in runs)) for method, runs in found.items()]
+    times = [(method, *(f"{result[2]:.1f}" for result in runs)) for method, runs in found.items()]
     figure, [axes] = panels(
         ["One point per table"], "CPU seconds to train", "test AUC minus CatBoost's"
     )
     for (method, runs), marker in zip(found.items(), "os^vD", strict=True):
-        above = [one[0] - other[0] for one, other in zip(runs, theirs, strict=True)]
-        axes.semilogx([one[2] for one in runs], above, marker, label=method.replace("`", ""))
+        above = [result[0] - other[0] for result, other in zip(runs, theirs, strict=True)]
+        axes.semilogx([result[2] for result in runs], above, marker, label=method.replace("`", ""))
     axes.legend(frameon=False, fontsize=8)
     titles = [TITLES[name] for name in names]
     tables = [

@@ -88,15 +88,15 @@ def find(effort: Effort) -> Finding:
     counts = [workers for workers, _ in SETUPS[1:]]
     figure, (losses, changes) = panels(["log loss", "against one worker, %"], "workers")
     rows = []
-    for name, (alone, one, *several) in zip(MODELS, found, strict=True):
-        relative = [change(values, one) for values in (one, *several)]
+    for name, (alone, single, *several) in zip(MODELS, found, strict=True):
+        relative = [change(values, single) for values in (single, *several)]
         curve(
             losses,
             ["one\nprocess", *map(str, counts)],
-            [mean(values) for values in (alone, one, *several)],
+            [mean(values) for values in (alone, single, *several)],
         )
         curve(changes, [*map(str, counts)], relative, name)
-        rows.append((name, mean(alone, 3), mean(one, 3), *relative[1:]))
+        rows.append((name, mean(alone, 3), mean(single, 3), *relative[1:]))
     headings = (
         "",
         "one process",

@@ -104,7 +104,7 @@ class RoutingClient(ShardHandle):
 
     def __init__(self, shards: Sequence[ShardHandle]) -> None:
         self.shards = tuple(shards)
-        self._bundling = [one for one in shards if isinstance(one, BundlingShard)]
+        self._bundling = [shard for shard in shards if isinstance(shard, BundlingShard)]
         self._map = even_shard_map(len(self.shards))
         self._dense_owners: dict[str, int] = {}
         # The variables that the shards hold in slices; None until a pull has returned dense variables.
@@ -188,11 +188,13 @@ class RoutingClient(ShardHandle):
         """
         reached = [shard.positions() for shard in self.shards]
         partitions = sorted({partition for positions in reached for partition in positions})
-        return tuple({name: each.get(name, 0) for name in partitions} for each in reached)
+        return tuple({name: positions.get(name, 0) for name in partitions} for positions in reached)
 
     def _joined(self, held: dict[str, F32]) -> dict[str, F32]:
         if self._sliced is None and held:
-            self._sliced = frozenset(one.name for one in map(slice_of, held) if one is not None)
+            self._sliced = frozenset(
+                piece.name for piece in map(slice_of, held) if piece is not None
+            )
         return join_weights(held) if self._sliced else held
 
     def _split_dense(self, grads: Mapping[str, F32]) -> list[dict[str, F32]]:
@@ -204,8 +206,8 @@ class RoutingClient(ShardHandle):
             if self._sliced and name in self._sliced:
                 flat = grad.reshape(-1)
                 for number, own in enumerate(split):
-                    one = Slice(name, grad.shape, number, len(split))
-                    own[one.key] = flat[one.elements]
+                    piece = Slice(name, grad.shape, number, len(split))
+                    own[piece.key] = flat[piece.elements]
             else:
                 split[self._owner(name)][name] = grad
         return split

@@ -51,22 +51,26 @@ Features = tuple[FeatureDescription, ...]
 def named_settings(features: Features | None, table: str, slot: int, settings: str) -> str:
     """Prefix a description of a slot's settings with the names of the features in that slot."""
     names = [
-        one.name if one.in_use else f"{one.name} (no longer in the job)"
-        for one in features or ()
-        if one.slot == slot and one.table == table
+        feature.name if feature.in_use else f"{feature.name} (no longer in the job)"
+        for feature in features or ()
+        if feature.slot == slot and feature.table == table
     ]
     return f"{', '.join(names)}: {settings}" if names else settings
 
 
 def slot_of(features: Features | None, name: str, table: str | None = None) -> tuple[int, str]:
     """Return a feature's slot and table, searching only `table` if given. Raises SpecError if none."""
-    found = {one.name: one for one in features or () if table in (None, one.table)}
-    known = ", ".join(one.name for one in found.values() if one.slot is not None)
-    one = found.get(name)
-    if one is None or one.slot is None or one.table is None:
-        why = "is a dense input, which has no embeddings" if one is not None else "is not a feature"
+    found = {feature.name: feature for feature in features or () if table in (None, feature.table)}
+    known = ", ".join(feature.name for feature in found.values() if feature.slot is not None)
+    feature = found.get(name)
+    if feature is None or feature.slot is None or feature.table is None:
+        why = (
+            "is a dense input, which has no embeddings"
+            if feature is not None
+            else "is not a feature"
+        )
         raise SpecError(f"{name!r} {why}; give a slot number or one of: {known or 'none'}")
-    return one.slot, one.table
+    return feature.slot, feature.table
 
 
 def fid_of(
@@ -82,20 +86,20 @@ def renamed_features(stored: Features, job: Features) -> dict[str, str]:
 
     A feature counts as renamed if it is new to the store and has the slot and settings of a removed feature.
     """
-    names = {one.name for one in job if one.in_use}
-    known = {one.name for one in stored}
-    gone = [one for one in stored if one.rows is not None and one.name not in names]
+    names = {feature.name for feature in job if feature.in_use}
+    known = {feature.name for feature in stored}
+    gone = [feature for feature in stored if feature.rows is not None and feature.name not in names]
     found: dict[str, str] = {}
-    for one in job:
-        if not one.in_use or one.name in known:
+    for feature in job:
+        if not feature.in_use or feature.name in known:
             continue
         for before in gone:
             if (
-                before.rows == one.rows
+                before.rows == feature.rows
                 and before.name not in found.values()
-                and not _changes(before, one, {})
+                and not _changes(before, feature, {})
             ):
-                found[one.name] = before.name
+                found[feature.name] = before.name
                 break
     return found
 
@@ -105,30 +109,36 @@ def feature_differences(
 ) -> dict[str, str]:
     """Map each feature that cannot use its stored weights to the reason, skipping features named in `reset`."""
     renamed = renamed_features(stored, job)
-    before = {one.name: one for one in stored}
-    names = {one.name for one in job if one.in_use}
-    owners = {one.rows: one for one in stored if one.rows is not None and one.name not in names}
-    shared = {one.rows for one in stored if one.name in names}
+    before = {feature.name: feature for feature in stored}
+    names = {feature.name for feature in job if feature.in_use}
+    owners = {
+        feature.rows: feature
+        for feature in stored
+        if feature.rows is not None and feature.name not in names
+    }
+    shared = {feature.rows for feature in stored if feature.name in names}
     found: dict[str, str] = {}
     changed: set[str] = set()
     # Check crosses last, because a cross has changed if any of its members has.
-    for one in sorted((one for one in job if one.in_use), key=lambda one: bool(one.members)):
-        known = before.get(renamed.get(one.name, one.name))
+    for feature in sorted(
+        (feature for feature in job if feature.in_use), key=lambda feature: bool(feature.members)
+    ):
+        known = before.get(renamed.get(feature.name, feature.name))
         how = ""
         if known is not None:
-            how = _changes(known, one, renamed)
-            members = [name for name in one.members if name in changed]
+            how = _changes(known, feature, renamed)
+            members = [name for name in feature.members if name in changed]
             if not how and members:
-                how = f"is a {one.kind} of {', '.join(members)}, which changed"
-        elif one.rows in owners and one.rows not in shared:
-            how = f"has slot {one.slot}, which holds the embeddings of {owners[one.rows].name}"
-            known = owners[one.rows]
+                how = f"is a {feature.kind} of {', '.join(members)}, which changed"
+        elif feature.rows in owners and feature.rows not in shared:
+            how = f"has slot {feature.slot}, which holds the embeddings of {owners[feature.rows].name}"
+            known = owners[feature.rows]
         if not how:
             continue
-        changed.add(one.name)
-        if not (one.is_reset(reset) or (known is not None and known.is_reset(reset))):
-            found[one.name] = how
-    return {one.name: found[one.name] for one in job if one.name in found}
+        changed.add(feature.name)
+        if not (feature.is_reset(reset) or (known is not None and known.is_reset(reset))):
+            found[feature.name] = how
+    return {feature.name: found[feature.name] for feature in job if feature.name in found}
 
 
 def describe_changes(
@@ -139,51 +149,58 @@ def describe_changes(
     file_order: The feature names in the order of the job file.
     """
     renamed = renamed_features(stored, job)
-    before = {one.name: one for one in stored}
-    in_use = {one.name for one in stored if one.in_use}
-    kept = [one.name for one in stored if one.in_use and one.name in file_order]
+    before = {feature.name: feature for feature in stored}
+    in_use = {feature.name for feature in stored if feature.in_use}
+    kept = [feature.name for feature in stored if feature.in_use and feature.name in file_order]
     listed = [name for name in file_order if name in in_use]
     lines = []
     if kept != listed:
         lines.append(
             f"features reordered: {', '.join(listed)}; this has no effect, as they are stored by name"
         )
-    added = [one for one in job if one.in_use and one.name not in in_use | renamed.keys()]
-    new = [one for one in added if one.name not in before or one.is_reset(reset)]
-    back = [one for one in added if one not in new]
+    added = [
+        feature for feature in job if feature.in_use and feature.name not in in_use | renamed.keys()
+    ]
+    new = [feature for feature in added if feature.name not in before or feature.is_reset(reset)]
+    back = [feature for feature in added if feature not in new]
     if new:
         lines.append(f"features added: {_listed(new)}; the other features keep their weights")
     if back:
         lines.append(f"features restored: {_listed(back)}, with their earlier embeddings")
     for name, old in renamed.items():
         lines.append(f"feature renamed: {old} is now {name}, and keeps its embeddings")
-    names = {one.name for one in job if one.in_use} | set(renamed.values())
-    gone = [one for one in stored if one.in_use and one.name not in names]
+    names = {feature.name for feature in job if feature.in_use} | set(renamed.values())
+    gone = [feature for feature in stored if feature.in_use and feature.name not in names]
     if gone:
-        used = {None, *(one.rows for one in job if one.in_use)}
-        rows = [one.rows or "" for one in gone if one.rows not in used and not one.is_reset(reset)]
+        used = {None, *(feature.rows for feature in job if feature.in_use)}
+        rows = [
+            feature.rows or ""
+            for feature in gone
+            if feature.rows not in used and not feature.is_reset(reset)
+        ]
         kept_rows = (
             f"; their embeddings are kept until you drop them (--reset {' --reset '.join(rows)})"
             if rows
             else ""
         )
-        lines.append(f"features removed: {', '.join(one.name for one in gone)}{kept_rows}")
+        lines.append(f"features removed: {', '.join(feature.name for feature in gone)}{kept_rows}")
     return lines
 
 
 def reserved_features(stored: Features, job: Features, reset: Collection[str] = ()) -> Features:
     """Return the features that were removed from the job but still have stored embeddings, marked unused."""
-    names = {one.name for one in job} | set(renamed_features(stored, job).values())
+    names = {feature.name for feature in job} | set(renamed_features(stored, job).values())
     return tuple(
-        replace(one, in_use=False)
-        for one in stored
-        if one.slot is not None and one.name not in names and not one.is_reset(reset)
+        replace(feature, in_use=False)
+        for feature in stored
+        if feature.slot is not None and feature.name not in names and not feature.is_reset(reset)
     )
 
 
 def _listed(features: Sequence[FeatureDescription]) -> str:
     return ", ".join(
-        one.name if one.slot is None else f"{one.name} (slot {one.slot})" for one in features
+        feature.name if feature.slot is None else f"{feature.name} (slot {feature.slot})"
+        for feature in features
     )
 
 

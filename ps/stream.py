@@ -91,8 +91,8 @@ def stage_at(positions: Mapping[str, int]) -> Stage | None:
 Spans = tuple[Span, ...]
 
 
-def oldest(each: Iterable[Mapping[str, int]]) -> Positions:
+def oldest(positions: Iterable[Mapping[str, int]]) -> Positions:
     """Return each stream partition's lowest offset in several offset maps. A missing one counts as 0."""
-    known = list(each)
+    known = list(positions)
     names = sorted({partition for positions in known for partition in positions})
     return {name: min(positions.get(name, 0) for positions in known) for name in names}

@@ -85,8 +85,8 @@ def _as_page(path: Path) -> tuple[Path, str]:
     if path.is_dir():
         if (path / "README.md").exists():
             return _as_page(path / "README.md")
-        files = sorted(one.relative_to(path) for one in path.rglob("*") if one.is_file())
-        listed = "".join(f"- [{one}]({one})\n" for one in files)
+        files = sorted(file.relative_to(path) for file in path.rglob("*") if file.is_file())
+        listed = "".join(f"- [{file}]({file})\n" for file in files)
         return path / "README.md", f"# {path.relative_to(ROOT)}\n\n{listed}"
     text = path.read_text("utf-8")
     if path.suffix == ".md":

@@ -105,9 +105,9 @@ def compare(case: Case, trees: Sequence[Tree], done: Mapping[str, Outcome]) -> O
     return outcome
 
 
-def differences(one: End, other: End) -> list[str]:
-    """Return the names of the values that differ. `other` may have more metrics than `one`."""
-    return [name for name in {**one, **other} if not _is_kept(one.get(name), other.get(name))]
+def differences(first: End, other: End) -> list[str]:
+    """Return the names of the values that differ. `other` may have more metrics than `first`."""
+    return [name for name in {**first, **other} if not _is_kept(first.get(name), other.get(name))]
 
 
 def _is_kept(before: object, after: object) -> bool:

@@ -123,7 +123,10 @@ def _short(
 ) -> dict[str, Synthetic]:
     """Return a job for each grain. The jobs are just long enough for a stacked regression to use stumps."""
     job = Synthetic(model, records=4_000, sections=sections, has_slates=has_slates)
-    return {f"{name}-{one}": replace(job, train=f"batch_size: 256, grain: {one}") for one in grains}
+    return {
+        f"{name}-{grain}": replace(job, train=f"batch_size: 256, grain: {grain}")
+        for grain in grains
+    }
 
 
 # These jobs cover the stages before and after the model, with the default optimizers.

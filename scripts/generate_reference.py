@@ -64,12 +64,12 @@ def compatibility_page() -> str:
     for title, table in tables.items():
         lines += [f"## {title}", "", "| with | setting or use | reason |", "|---|---|---|"]
         for condition, rules in table.items():
-            heading = "; and ".join(_terms(one, " or ") for one in condition.split(" and "))
+            heading = "; and ".join(_terms(clause, " or ") for clause in condition.split(" and "))
             by_reason: dict[str, list[str]] = {}
             for settings, text in rules.items():
                 by_reason.setdefault(text.split("; ")[0], []).append(_terms(settings, ", "))
-            for reason, each in by_reason.items():
-                lines.append(f"| {heading} | {', '.join(each)} | {reason} |")
+            for reason, entries in by_reason.items():
+                lines.append(f"| {heading} | {', '.join(entries)} | {reason} |")
                 heading = ""
         lines.append("")
     return "\n".join(lines)

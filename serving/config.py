@@ -320,7 +320,7 @@ class ServingConfig:
     @property
     def on_any_ports(self) -> Self:
         """A copy of these settings that uses any free ports."""
-        http_port, metrics_port = (one and 0 for one in (self.http_port, self.metrics_port))
+        http_port, metrics_port = (port and 0 for port in (self.http_port, self.metrics_port))
         return replace(
             self, port=0, http_port=http_port, metrics_port=metrics_port, shares_port=False
         )

@@ -76,9 +76,9 @@ class DesiredReplicaState:
 def rows_at(heartbeats: Iterable[ReplicaHeartbeat]) -> dict[int, list[str]]:
     """Return the addresses of the replicas that serve each model partition, by partition number."""
     found: dict[int, list[str]] = {}
-    for one in heartbeats:
-        if one.part is not None and one.rows_address:
-            found.setdefault(one.part.number, []).append(one.rows_address)
+    for heartbeat in heartbeats:
+        if heartbeat.part is not None and heartbeat.rows_address:
+            found.setdefault(heartbeat.part.number, []).append(heartbeat.rows_address)
     return found
 
 

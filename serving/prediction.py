@@ -38,24 +38,24 @@ class ServedFeatures(NamedTuple):
     @property
     def nbytes(self) -> int:
         """The approximate size of the inputs in bytes."""
-        return self.dense.nbytes + sum(one.fids.nbytes for one in self.ids.values())
+        return self.dense.nbytes + sum(column.fids.nbytes for column in self.ids.values())
 
     def columns(self) -> dict[str, Any]:
         """Return the feature values that the server filled in, as columns for the impression log."""
         size = len(self.dense)
         batch = Batch(size, self.ids, self.dense, np.zeros(size, np.int64))
-        return {n: c for one in self.spec.enrichers for n, c in one.logged(batch).items()}
+        return {n: c for enricher in self.spec.enrichers for n, c in enricher.logged(batch).items()}
 
     @staticmethod
     def selected(requests: Sequence[ServedFeatures], rows: I64) -> ServedFeatures:
         """Return the given rows (int64[k]) of the concatenated inputs of requests to one model."""
         spec = requests[0].spec
         ids = {
-            name: FidColumn.concatenated([one.ids[name] for one in requests]).take(rows)
+            name: FidColumn.concatenated([request.ids[name] for request in requests]).take(rows)
             for enricher in spec.enrichers
             for name in enricher.id_columns
         }
-        dense = np.concatenate([one.dense for one in requests])
+        dense = np.concatenate([request.dense for request in requests])
         return ServedFeatures(spec, ids, dense.take(rows, axis=0))
 
 
@@ -193,11 +193,11 @@ def _rest_of(prediction: Prediction) -> bytes:
 
 
 def _choices(slate: Slate) -> list[bytes]:
-    each = zip(
+    rows = zip(
         slate.candidates.tolist(), slate.scores.tolist(), slate.propensities.tolist(), strict=True
     )
     parts: list[bytes] = []
-    for candidate, score, propensity in each:
+    for candidate, score, propensity in rows:
         choice = b"\x08" + _varint(candidate) + _CHOICE.pack(0x15, score, 0x1D, propensity)
         parts += b"\x52", _ONE_BYTE[len(choice)], choice
     return parts
@@ -208,9 +208,9 @@ def _slate_of(choices: Sequence[pb.Choice]) -> Slate | None:
         return None
     choices = choices[:]  # each pass over a repeated field would create its messages again
     return Slate(
-        candidates=np.array([one.candidate for one in choices], np.int64),
-        scores=np.array([one.score for one in choices]),
-        propensities=np.array([one.propensity for one in choices]),
+        candidates=np.array([choice.candidate for choice in choices], np.int64),
+        scores=np.array([choice.score for choice in choices]),
+        propensities=np.array([choice.propensity for choice in choices]),
         greedy=np.empty(0, np.bool_),
         greedy_scores=np.empty(0),
     )
@@ -244,12 +244,12 @@ def explain_response_of(found: ExplainedPrediction, request_id: str) -> pb.Expla
         baseline=found.explanation.baseline,
         contributions=[
             pb.Contribution(
-                feature=one.feature,
-                alone=one.alone,
-                together=one.together,
-                unknown_fids=found.unknown_fids.get(one.feature, 0),
+                feature=contribution.feature,
+                alone=contribution.alone,
+                together=contribution.together,
+                unknown_fids=found.unknown_fids.get(contribution.feature, 0),
             )
-            for one in found.explanation.contributions
+            for contribution in found.explanation.contributions
         ],
         version=version_message(found.version),
         staleness_s=found.staleness_s,
@@ -266,12 +266,16 @@ def explained_of(response: pb.ExplainResponse) -> ExplainedPrediction:
             logit=response.logit,
             baseline=response.baseline,
             contributions=tuple(
-                Contribution(one.feature, one.alone, one.together) for one in response.contributions
+                Contribution(contribution.feature, contribution.alone, contribution.together)
+                for contribution in response.contributions
             ),
         ),
         version=_version_of(response.version),
         staleness_s=response.staleness_s,
-        unknown_fids={one.feature: one.unknown_fids for one in response.contributions},
+        unknown_fids={
+            contribution.feature: contribution.unknown_fids
+            for contribution in response.contributions
+        },
     )
 
 

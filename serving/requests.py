@@ -153,8 +153,8 @@ def _value(name: str, value: Any, candidate: int | None) -> pb.Value:
             kind, plain = _plain(_items(value))
             getattr(several, _PLURALS[kind]).values.extend(plain)
             return several
-        kind, (one,) = _plain([value])
-        return pb.Value(**{kind: one})
+        kind, (scalar,) = _plain([value])
+        return pb.Value(**{kind: scalar})
 
 
 def _column(name: str, values: FeatureColumn) -> pb.Column:

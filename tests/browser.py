@@ -69,7 +69,7 @@ def opened(browser: Browser, url: str, look: Look = "light") -> Iterator[Page]:
         yield page
         assert said == []
         origin = url.rstrip("/") if url.startswith("http") else url
-        assert [one for one in requested if not one.startswith((origin, "data:", "blob:"))] == []
+        assert [url for url in requested if not url.startswith((origin, "data:", "blob:"))] == []
     finally:
         context.close()
 

@@ -48,7 +48,7 @@ class Authority:
         now = datetime.now(UTC)
         hosts = [
             x509.DNSName(host),
-            *(x509.IPAddress(ipaddress.ip_address(one)) for one in addresses),
+            *(x509.IPAddress(ipaddress.ip_address(address)) for address in addresses),
         ]
         cert = (
             x509.CertificateBuilder()

@@ -35,8 +35,8 @@ class Forked:
         self._process.start()
         self.stdin = os.fdopen(os.dup(into.fileno()), "w")
         self.stdout = os.fdopen(os.dup(out.fileno()))
-        for one in (its_in, into, out, its_out):
-            one.close()
+        for end in (its_in, into, out, its_out):
+            end.close()
 
     @property
     def pid(self) -> int:

@@ -65,7 +65,7 @@ def end_jobs(cluster: Cluster) -> None:
 
     ray.shutdown()
     with connected(cluster.address):
-        groups = [one["name"] for one in ray.util.placement_group_table().values()]
+        groups = [group["name"] for group in ray.util.placement_group_table().values()]
         names = [*ray.util.list_named_actors(), *groups]
         for job in {name.partition(".")[0] for name in names if name}:
             end_all(job, SystemClock())

@@ -23,7 +23,7 @@ SLATES = World(
 
 class GoodFirst:
     def __init__(self, world, _seed):
-        self.good, self.batches = np.array([one["good"] for one in world.items]), []
+        self.good, self.batches = np.array([item["good"] for item in world.items]), []
 
     def choose(self, request):
         return Choice(np.argsort(~self.good[request.items])[:3])
@@ -49,14 +49,14 @@ def test_feedback_comes_in_batches_after_the_log_while_the_catalog_rotates():
 
 def test_clicks_fall_with_the_position():
     site = Simulation(replace(SLATES, live=None), Rules(2_000, click_rate=0.6), 1)
-    clicks = [one.clicks for one in site.run(GoodFirst(site.world, 1))]
+    clicks = [outcome.clicks for outcome in site.run(GoodFirst(site.world, 1))]
     assert np.mean(clicks, axis=0) == pytest.approx([0.6, 0.3, 0.2], abs=0.03)
 
 
 def test_the_biased_log_has_true_propensities():
     policy = RandomRanking(SLATES, 1, skew=2)
     choices = [policy.choose(Request("r", 0, np.arange(4))) for _ in range(3_000)]
-    same = [one for one in choices if one.candidates.tolist() == [0, 1, 2]]
+    same = [choice for choice in choices if choice.candidates.tolist() == [0, 1, 2]]
     assert len(same) / len(choices) == pytest.approx(same[0].propensities.prod(), abs=0.025)
 
 

@@ -48,9 +48,9 @@ def assert_same_output(printed: str, shown: str) -> None:
     """Compare a program's output with the documented one. A decimal's last digit may differ on another CPU."""
     ours, theirs = (re.split(r"\s*(-?\d+\.\d+)\s*", text.strip()) for text in (printed, shown))
     assert ours[::2] == theirs[::2], printed
-    for one, other in zip(ours[1::2], theirs[1::2], strict=True):
-        digits = max(len(number.partition(".")[2]) for number in (one, other))
-        assert float(one) == pytest.approx(float(other), abs=1.5 * 10**-digits), printed
+    for first, other in zip(ours[1::2], theirs[1::2], strict=True):
+        digits = max(len(number.partition(".")[2]) for number in (first, other))
+        assert float(first) == pytest.approx(float(other), abs=1.5 * 10**-digits), printed
 
 
 def anchors(page: Path) -> set[str]:
@@ -107,7 +107,7 @@ def test_every_name_that_a_program_imports_is_there(page: Path) -> None:
                 if node.module in ("trilith.sklearn", "trilith.river"):
                     continue  # tests/api/with_pandas/test_tutorial.py runs these programs
                 module = importlib.import_module(str(node.module))
-                assert [one.name for one in node.names if not hasattr(module, one.name)] == []
+                assert [alias.name for alias in node.names if not hasattr(module, alias.name)] == []
 
 
 EXAMPLES = sorted(
@@ -124,22 +124,26 @@ def test_the_manual_and_the_examples_import_no_internal_module(page: Path) -> No
 def unknown_keys(value: Any, schema: Mapping[str, Any], definitions: Mapping[str, Any]) -> set[str]:
     """Keys of a part of a job file that the schema does not know there."""
 
-    def options(one: Mapping[str, Any]) -> list[Mapping[str, Any]]:
-        if "$ref" in one:
-            return options(definitions[one["$ref"].rpartition("/")[2]])
-        several: Sequence[Mapping[str, Any]] = one.get("anyOf") or one.get("oneOf") or ()
-        return [found for each in several for found in options(each)] or [one]
+    def options(schema: Mapping[str, Any]) -> list[Mapping[str, Any]]:
+        if "$ref" in schema:
+            return options(definitions[schema["$ref"].rpartition("/")[2]])
+        several: Sequence[Mapping[str, Any]] = schema.get("anyOf") or schema.get("oneOf") or ()
+        return [found for branch in several for found in options(branch)] or [schema]
 
     found = options(schema)
     if isinstance(value, list):
-        items = [one["items"] for one in found if "items" in one]
-        return {key for each in value for key in unknown_keys(each, {"anyOf": items}, definitions)}
+        items = [option["items"] for option in found if "items" in option]
+        return {key for item in value for key in unknown_keys(item, {"anyOf": items}, definitions)}
     if not isinstance(value, dict) or not found:
         return set()
     lost = set()
     for key, inner in value.items():
-        known = [one["properties"][key] for one in found if key in one.get("properties", {})]
-        known += [one["additionalProperties"] for one in found if one.get("additionalProperties")]
+        known = [
+            option["properties"][key] for option in found if key in option.get("properties", {})
+        ]
+        known += [
+            option["additionalProperties"] for option in found if option.get("additionalProperties")
+        ]
         if True in known:  # it takes any keys
             continue
         lost |= unknown_keys(inner, {"anyOf": known}, definitions) if known else {str(key)}

@@ -91,7 +91,7 @@ def test_one_without_its_data_is_told_of_and_the_others_run(tmp_path: Path) -> N
     assert done.returncode == 1
     assert "point TRILITH_DATA to the public data" in done.stdout
     assert "seeds 1, 2" in done.stdout
-    assert {one.name for one in tmp_path.iterdir()} == {
+    assert {path.name for path in tmp_path.iterdir()} == {
         f"forgetting.{end}" for end in ("md", "json", "png")
     }
     found = json.loads((tmp_path / "forgetting.json").read_text("utf-8"))

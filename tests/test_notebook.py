@@ -15,7 +15,7 @@ pytestmark = pytest.mark.system
 
 
 def printed(cell, stream):
-    return "".join(one.text for one in cell.outputs if one.get("name") == stream)
+    return "".join(output.text for output in cell.outputs if output.get("name") == stream)
 
 
 def test_the_notebook_runs_and_prints_its_committed_outputs(tmp_path, monkeypatch):
@@ -30,10 +30,10 @@ def test_the_notebook_runs_and_prints_its_committed_outputs(tmp_path, monkeypatc
         assert "Warning" not in printed(ours, "stderr")
         assert_same_output(printed(ours, "stdout"), printed(theirs, "stdout"))
     rich = {
-        kind: one
+        kind: content
         for cell, _ in cells
         for output in cell.outputs
-        for kind, one in output.get("data", {}).items()
+        for kind, content in output.get("data", {}).items()
     }
     assert "image/png" in rich
     assert "Better than the base-rate baseline" in rich["text/html"]

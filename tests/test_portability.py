@@ -130,7 +130,7 @@ def test_limited_address_space_lowers_only_capacities_that_the_user_did_not_set(
     monkeypatch.setattr(memory, "table_bytes", lambda: 1 << 20)
     assert memory.reserved_rows(SPEC) == 8_192
     assert memory.reserved_rows(replace(SPEC, capacity_rows=10**6)) == 10**6
-    assert all(memory.reserved_rows(one) <= 8_192 for one in name_tables({0: None}))
+    assert all(memory.reserved_rows(table) <= 8_192 for table in name_tables({0: None}))
 
 
 @pytest.mark.system
@@ -158,7 +158,7 @@ def test_a_pickled_model_continues_in_less_address_space_if_it_fits(monkeypatch)
 )
 def test_ray_is_required_if_it_has_a_wheel(platform, has_wheel):
     listed = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["dependencies"]
-    [ray] = [one for one in map(Requirement, listed) if one.name == "ray"]
+    [ray] = [requirement for requirement in map(Requirement, listed) if requirement.name == "ray"]
     names = "python_version", "sys_platform", "platform_machine"
     assert ray.marker.evaluate(dict(zip(names, platform.split(), strict=True))) == has_wheel
 

@@ -68,7 +68,9 @@ def test_every_link_leads_somewhere_and_nothing_is_loaded_from_elsewhere(site: P
 def test_the_reference_has_all_that_the_package_offers(site: Path) -> None:
     text = (site / "docs/reference/api.html").read_text("utf-8")
     adapters = [
-        f"{one}.{name}" for one in ("sklearn", "river") for name in ("Classifier", "Regressor")
+        f"{module}.{name}"
+        for module in ("sklearn", "river")
+        for name in ("Classifier", "Regressor")
     ]
     names = [*trilith.__all__, *adapters, "torch.Embedding", "torch.EmbeddingBag"]
     assert re.findall(r"<h2 [^>]*>\s*trilith\.([\w.]+)", text) == names

@@ -71,7 +71,7 @@ def clone(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 
 def test_a_later_commit_has_a_higher_version_also_in_one_second_or_by_a_slow_clock(clone) -> None:
     found = [commit(clone, FIRST_S + later_s) for later_s in (9, 9, 9, 9, 2, 86_400)]
-    public = [Version(one.public) for one in found]
+    public = [Version(version.public) for version in found]
     assert public == sorted({*public})
     assert Version("0.1.0") < found[0] < found[-1] < Version(RELEASE)
 

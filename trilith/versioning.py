@@ -79,7 +79,9 @@ def build_of(root: Path) -> Build:
     if logged:
         # Rebased commits share timestamps and clocks differ, so count each commit as later than its parent.
         times = _git(root, "log", "--first-parent", f"-{_RECENT_COMMITS}", "--format=%ct") or ""
-        time_s = max([time_s, *(int(one) + since for since, one in enumerate(times.split()))])
+        time_s = max(
+            [time_s, *(int(timestamp) + since for since, timestamp in enumerate(times.split()))]
+        )
         if _git(root, "status", "--porcelain", "--", *_PACKED):
             changes = f".changed.{_digits(_changed_s(root))}"
     if found["tag"] and not found["since"] and not changes:

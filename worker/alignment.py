@@ -193,7 +193,7 @@ class AlignedLearner(ForwardingLearner):
         outcomes = self._learner.collect()
         if outcomes:
             batches = [outcome.prepared.records for outcome in outcomes]
-            self._alignment.acknowledge(sum(one.end - one.begin for one in batches))
+            self._alignment.acknowledge(sum(batch.end - batch.begin for batch in batches))
         return outcomes
 
     def _release(self) -> None:

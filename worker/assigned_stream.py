@@ -140,7 +140,7 @@ class AssignedStream:
     def all_states(self) -> Sequence[Positions]:
         """`states` with the retired offsets. Without them, a source would treat those files as never read."""
         retired = self.assignment.retired
-        return [expanded(one, retired) for one in self.states] if retired else self.states
+        return [expanded(state, retired) for state in self.states] if retired else self.states
 
     @property
     def is_even(self) -> bool:
@@ -202,13 +202,15 @@ class AssignedStream:
             self._left_behind = learner
 
     def _names(self) -> list[str]:
-        return [name for one in self.assignment.partitions for name in self.names_of(one)]
+        return [
+            name for partition in self.assignment.partitions for name in self.names_of(partition)
+        ]
 
     def _newest(self) -> Positions:
         """Return the highest stream offset that any shard has reached in each owned partition."""
         own = set(self._names())
         return {
-            name: max(each[name] for each in self.states)
+            name: max(state[name] for state in self.states)
             for name in (self.states[0] if self.states else ())
             if name in own
         }
@@ -228,7 +230,7 @@ def _uncounted(
     After a shard is restored, a live stream is batched differently, so a batch may be partly counted.
     """
     spans, probabilities = prepared.batch.spans, learned.probabilities
-    if probabilities is None or all(one.begin >= counted.get(one.partition, 0) for one in spans):
+    if probabilities is None or all(span.begin >= counted.get(span.partition, 0) for span in spans):
         return prepared, learned
     rows = prepared.records.rows_from(counted)
     return (

@@ -28,12 +28,12 @@ class LeaderConnections:
     def to(self, leaders: Sequence[Leader]) -> list[ShardHandle]:
         """Return one handle per leader, in shard order, after closing the handles of former leaders."""
         wanted = [(leader, len(leaders)) for leader in leaders]
-        for gone in [each for each in self._open if each not in wanted]:
+        for gone in [key for key in self._open if key not in wanted]:
             self._open.pop(gone).close()
-        for each in wanted:
-            if each not in self._open:
-                self._open[each] = self._connect(*each)
-        return [self._open[each] for each in wanted]
+        for key in wanted:
+            if key not in self._open:
+                self._open[key] = self._connect(*key)
+        return [self._open[key] for key in wanted]
 
     @contextmanager
     def connecting(self, leaders: Sequence[Leader]) -> Iterator[list[ShardHandle]]:
@@ -49,9 +49,9 @@ class LeaderConnections:
     def abandon_replaced(self, routing_table: RoutingTable) -> None:
         """Close pending connections to shard leaders that the new routing table has replaced. Thread-safe."""
         with self._changing:
-            for each in list(self._open) if self._is_connecting else ():
-                if each[0] not in routing_table.leaders:
-                    self._open.pop(each).close()
+            for key in list(self._open) if self._is_connecting else ():
+                if key[0] not in routing_table.leaders:
+                    self._open.pop(key).close()
 
     def unavailable(self) -> list[int]:
         """Return the numbers of the remote shards whose latest call got no response."""

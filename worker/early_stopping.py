@@ -62,7 +62,7 @@ class EarlyStopping:
         if in_job < FEWEST_RECORDS or size >= now.records / 2 or not self._examples:
             size = 0
         else:
-            begins = {s.partition: s.begin for one in reversed(held) for s in one.records.spans}
+            begins = {s.partition: s.begin for batch in reversed(held) for s in batch.records.spans}
             self._until = _in_passes(self._ends | begins, range(self._passes))
         # A saved loss is void if it is that of other records, or if a failover has undone training.
         if size != now.held_out or now.made > self._made(now):
@@ -106,7 +106,7 @@ class EarlyStopping:
         for shard in self._client.shards:
             at = shard.positions()
             spans = [Span(name, at.get(name, 0), end) for name, end in ends.items()]
-            if ahead := tuple(one for one in spans if one.begin < one.end):
+            if ahead := tuple(span for span in spans if span.begin < span.end):
                 shard.push(Push(ahead, 0, generation=stream.assignment.generation))
         stream.take_up(self._client.shards, [])
 

@@ -71,7 +71,7 @@ class EnrichingLearner(ForwardingLearner):
         # A client is not thread-safe, and the inner learner may have a second thread.
         self._client = RoutingClient(client.shards)
         self._enrichers, self._enrichment = enrichers, Enrichment(enrichers)
-        self._changes_ids = any(one.id_columns for one in enrichers)
+        self._changes_ids = any(enricher.id_columns for enricher in enrichers)
         self._lookups = LookupBuilder(layout.tables)
         self._in_flight: deque[list[_InFlight]] = deque()
 
@@ -88,7 +88,7 @@ class EnrichingLearner(ForwardingLearner):
             prepared = replace(prepared, repeated=int(found.sum()))
             keys = keys.chosen(np.flatnonzero(~found))
         updates = {} if keys is None else keys.updates()
-        in_flight = [_InFlight(table, one) for table, one in updates.items()]
+        in_flight = [_InFlight(table, update) for table, update in updates.items()]
         state = BatchState(updates)
         delayed, arrivals = self._delayed, prepared.arrivals
         if delayed is not None and arrivals is not None:
@@ -111,8 +111,8 @@ class EnrichingLearner(ForwardingLearner):
                 delayed.serve(arrivals, seen, enriched)
                 batch = delayed.as_served(prepared, arrivals, batch)
             records = InputRows(prepared.records.columns, batch.event_ts_us)
-            for one in self._enrichers:
-                batch = one.as_served(batch, records)
+            for enricher in self._enrichers:
+                batch = enricher.as_served(batch, records)
             seen = seen._replace(batch=enriched) if seen and seen.batch.size else None
             prepared = replace(prepared, batch=batch, seen=seen)
         lookups, flat = ready.lookups, ready.flat
@@ -149,25 +149,27 @@ class EnrichingLearner(ForwardingLearner):
             awaits_labels=needs_all,
         )
         results = self._enrichment.run(examples, self._pull)
-        for one, found in results:
+        for enricher, found in results:
             used = found.updates[:, 0].view(np.uint32)
-            some = np.flatnonzero(used | found.rows[:, 0].view(np.uint32) if one.expires else used)
-            update = updates[one.table] = StateUpdate(
+            some = np.flatnonzero(
+                used | found.rows[:, 0].view(np.uint32) if enricher.expires else used
+            )
+            update = updates[enricher.table] = StateUpdate(
                 found.fids[some], found.updates.take(some, axis=0)
             )
             # A shard may already have an update in flight. Only an idempotent rule can merge it again.
-            rule = one.rule if one.rule.is_idempotent else None
+            rule = enricher.rule if enricher.rule.is_idempotent else None
             later = update if rule else StateUpdate(found.fids, found.rows)
-            in_flight.append(_InFlight(one.table, later, rule))
+            in_flight.append(_InFlight(enricher.table, later, rule))
         times_us = [found.event_ts_us for _, found in results]
         return examples, max(times_us or [int(seen.batch.event_ts_us.max())])
 
     def _pull(self, wanted: Mapping[str, U64]) -> dict[str, F32]:
         """Pull state rows from the shards, and apply this worker's unacknowledged updates to them."""
         pulled = self._client.pull(wanted)
-        for one in (one for batch in self._in_flight for one in batch):
-            table, later, rule = one.table, one.update, one.rule
-            if table in wanted and len(order := one.order):
+        for pending in (pending for batch in self._in_flight for pending in batch):
+            table, later, rule = pending.table, pending.update, pending.rule
+            if table in wanted and len(order := pending.order):
                 at = np.searchsorted(later.fids, wanted[table], sorter=order)
                 at = order[np.minimum(at, len(order) - 1)]
                 found, rows = later.fids[at] == wanted[table], pulled[table]
@@ -200,8 +202,8 @@ def _new_items(
         return {}
     found = {table: StateUpdate.keeping(fids) for table, fids in updates.items.items()}
     both = [updates.names] if trained is None else [updates.names, trained]
-    fids, first = np.unique(np.concatenate([one.fids for one in both]), return_index=True)
-    texts = np.concatenate([one.texts for one in both])
+    fids, first = np.unique(np.concatenate([names.fids for names in both]), return_index=True)
+    texts = np.concatenate([names.texts for names in both])
     return found | names_of(
         replace(seen, names=updates.names._replace(fids=fids, texts=texts[first]))
     )
@@ -212,7 +214,9 @@ def _trained_part(batch: Batch, examples: Examples, rows: I64 | None) -> Batch:
     if rows is None:
         return replace(batch, columns=examples.columns, dense=examples.dense)
     source = examples.batch
-    changed = {n: one for n, one in examples.columns.items() if one is not source.columns[n]}
+    changed = {
+        n: column for n, column in examples.columns.items() if column is not source.columns[n]
+    }
     filled = Batch(source.size, changed, examples.dense, source.event_ts_us)
     if (rows < 0).any():
         # An example that was counted earlier gets no current state, which includes its own label.

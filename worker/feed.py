@@ -90,9 +90,9 @@ def feed_updates(
         moves[VIEWS] = history_moves(views[at], known[at], users[logins[first[at]]])
     counted = retrieval.exposure.count(shown, pull)
     feedback = Feedback(seen.batch, shown, counted.items, counted.outcomes)
-    sources = (one for one in retrieval.sources if isinstance(one, FeedSource))
+    sources = (source for source in retrieval.sources if isinstance(source, FeedSource))
     return joined_updates(
-        moves, counted.updates, *(one.feedback_updates(feedback) for one in sources)
+        moves, counted.updates, *(source.feedback_updates(feedback) for source in sources)
     )
 
 

@@ -119,7 +119,9 @@ class FrozenModel:
         if self._empty is None:
             self._empty = empty_tables(copies[0].spec)
         self._weights = FrozenWeights(copies, self._empty)
-        self._rows_copied = sum(len(fids) for one in copies for fids, _ in one.tables.values())
+        self._rows_copied = sum(
+            len(fids) for snapshot in copies for fids, _ in snapshot.tables.values()
+        )
         self._frozen_us = self._clock_us
 
     def predict(self, batch: Batch) -> F32:

@@ -94,7 +94,7 @@ class DeltaReceiver:
     def receive(self, request: HeartbeatDelta) -> DesiredDelta:
         """Decode a delta-encoded heartbeat, and return the changes to the worker's instructions."""
         known = (_NO_BASE, *self._known.get(request.worker, ()))
-        base = next((one for one in known if one.id == request.base), None)
+        base = next((entry for entry in known if entry.id == request.base), None)
         if base is None:
             return DesiredDelta(is_accepted=False)
         heartbeat = with_delta(base.heartbeat, request.delta)

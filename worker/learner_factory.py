@@ -133,7 +133,7 @@ class LearnerFactory:
 
     def readied(self, batches: Iterable[Prepared], learner: Learner) -> Iterator[Ready]:
         """Yield the batches in the form that the learner takes."""
-        if self.recommends or any(one.id_columns for one in self._settings.enrichers):
+        if self.recommends or any(enricher.id_columns for enricher in self._settings.enrichers):
             # The IDs are not needed, or not known yet.
             return ready_batches(batches, self._layout, lookups=False)
         flat = self._is_by_example or not learner.needs_lookups
@@ -142,7 +142,7 @@ class LearnerFactory:
     def loss_of(self, client: RoutingClient, batches: Iterable[Prepared]) -> float:
         """Return the served model's log loss or squared error, or their geometric mean over several labels."""
         spec, lookups = self._settings.metrics, LookupBuilder(self._layout.tables)
-        of_numbers, total = [one for _, one in spec.heads] or spec.of_numbers, np.zeros(1)
+        of_numbers, total = [head for _, head in spec.heads] or spec.of_numbers, np.zeros(1)
         held = [part for part in batches if part.batch.size]
         limited = np.concatenate(
             [labels_of(part.batch) for part in held] or [np.zeros(1, np.float32)]

@@ -168,10 +168,10 @@ class Ledger:
 
     def checked(self, batches: Iterable[Prepared]) -> Iterator[Prepared]:
         """Yield batches without counting them. Raises UnusableDataError if training on them would."""
-        for one in batches:
-            self._judge(one, BatchResult(None))
+        for batch in batches:
+            self._judge(batch, BatchResult(None))
             self.check_usable()
-            yield one
+            yield batch
         self.check_usable(has_ended=True)
         self.forget_unusable()
 
@@ -253,9 +253,9 @@ class Ledger:
             self._score(scored, batch, labels, groups, records.slate_starts)
             # The frozen model predicts at training time, so the live model must too.
             self._compare(batch, labels, at_training)
-            each = metrics_by_label(self._metrics).values() or [self._metrics]
+            per_label = metrics_by_label(self._metrics).values() or [self._metrics]
             changed = unshrunk != at_training
-            for own, shrunk in zip(each, changed.reshape(-1, len(each)).T, strict=True):
+            for own, shrunk in zip(per_label, changed.reshape(-1, len(per_label)).T, strict=True):
                 own.shrunk += int(np.count_nonzero(shrunk))
             if self._observer is not None:
                 self._observer.observe(batch, unshrunk, learned.gradients)
@@ -274,7 +274,7 @@ class Ledger:
         """Buffer the records of a closed loop that lie beyond the counted offsets."""
         from trilith.worker.metrics.earnings import columns_of
 
-        if any(one.begin < self.positions.get(one.partition, 0) for one in raw.spans):
+        if any(span.begin < self.positions.get(span.partition, 0) for span in raw.spans):
             raw = raw.only(raw.rows_from(self.positions))
         wanted = {COUNTER, *columns_of(self._metrics.spec.loop)}
         names = [name for name in raw.columns.schema.names if name in wanted]
@@ -363,12 +363,12 @@ class Ledger:
 
     def _judge(self, prepared: Prepared, learned: BatchResult) -> None:
         records = prepared.records
-        rejected = [one for one in records.rejected if one.reason != LOST]
+        rejected = [record for record in records.rejected if record.reason != LOST]
         lost = len(records.invalid_records) - len(rejected)
         count = records.end - records.begin - records.skipped - lost
         if prepared.arrivals is not None:
             # A record is judged when it is shown, unless only its label is unusable.
-            count += sum(pass_of(one.partition) == LABELS for one in rejected)
+            count += sum(pass_of(record.partition) == LABELS for record in rejected)
             count -= prepared.arrivals.labels
         self._usability.record(count, rejected, learned.dropped)
 

@@ -34,17 +34,17 @@ def merge_states(states: Sequence[WorkerState]) -> WorkerState | None:
         examples=sum(state.examples for state in states),
         counters=summed(TrainingCounters, (state.counters for state in states)),
         # An assignment that has ended keeps its progress, however many records it covered.
-        passes=max(passes, key=lambda one: (one.generation, one), default=None),
+        passes=max(passes, key=lambda entry: (entry.generation, entry), default=None),
     )
 
 
 def _metrics(states: Sequence[Mapping[str, Any]]) -> dict[str, Any]:
     try:
         spec = MetricsSpec.from_dict(states[-1]["spec"])
-        merged, each = new_metrics(spec), new_metrics(spec)
+        merged, part = new_metrics(spec), new_metrics(spec)
         for state in states:
-            each.restore(state)
-            merged.merge(each)
+            part.restore(state)
+            merged.merge(part)
     except (MetricsError, TypeError, KeyError) as error:
         raise WorkerStateError(f"cannot merge the workers' metrics: {error}") from error
     return merged.to_dict()
@@ -64,9 +64,9 @@ def _quarantine(states: Sequence[QuarantineState]) -> QuarantineState:
     )
 
 
-def _furthest(each: Iterable[Mapping[str, int]]) -> dict[str, int]:
+def _furthest(states: Iterable[Mapping[str, int]]) -> dict[str, int]:
     furthest: dict[str, int] = {}
-    for positions in each:
+    for positions in states:
         for partition, position in positions.items():
             if position > furthest.get(partition, -1):
                 furthest[partition] = position

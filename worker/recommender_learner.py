@@ -117,8 +117,8 @@ class RecommenderLearner(SynchronousLearner):
             users, pull = logins.owners, logins.applied(pull)
         changes = changes_of(self._retrieval, batch, users, items, sampled, pull)
         updates = changes.updates
-        for one in others:
-            updates = one.before(updates)
+        for other in others:
+            updates = other.before(updates)
         if seen is not None:
             updates |= feed_updates(self._retrieval, seen, users, guests, items, self._client.pull)
         fids, counts = np.unique(np.append(users[~is_anonymous(users)], items), return_counts=True)
@@ -179,9 +179,9 @@ class RecommenderLearner(SynchronousLearner):
         padded = np.full((len(lengths), max(int(lengths.max()), k + 1)), np.inf, np.float32)
         padded[np.arange(padded.shape[1]) < lengths[:, None]] = -scores
         best = np.argpartition(padded, k, axis=1)[:, :k]
-        each = np.arange(len(lengths))[:, None]
-        best = best[each, np.argsort(padded[each, best], axis=1, kind="stable")]
-        is_there = np.isfinite(padded[each, best])
+        indexes = np.arange(len(lengths))[:, None]
+        best = best[indexes, np.argsort(padded[indexes, best], axis=1, kind="stable")]
+        is_there = np.isfinite(padded[indexes, best])
         top = np.zeros(best.shape, np.uint64)
         at = (listed.offsets[:-1, None] + best)[is_there]
         top[is_there] = self._retrieval.state.item_fids(listed.items[at])

@@ -119,7 +119,7 @@ class SeenItems:
     def _count(self) -> None:
         if not self._waiting:
             return
-        items, positive = (np.concatenate(each) for each in zip(*self._waiting, strict=True))
+        items, positive = (np.concatenate(parts) for parts in zip(*self._waiting, strict=True))
         self._waiting, self._n_waiting, known = [], 0, len(self._fids)
         is_item = ~is_anonymous(items)
         # The known items come first, so they keep their indices.
@@ -207,7 +207,7 @@ class RetrievalSampler:
         wanted = batch.columns[self._recommender.item].fids[rows]
         popular = self._items.popular(found.items, found.excluded)
         # An event whose item Recommend excludes for its user tests nothing.
-        own = np.array([one not in had for one, had in zip(wanted, found.excluded, strict=True)])
+        own = np.array([item not in had for item, had in zip(wanted, found.excluded, strict=True)])
         return RetrievalSample(
             rows[own], wanted[own], found.top[own], popular[own], weight, found.items
         )
@@ -232,8 +232,8 @@ class _SamplingLearner(ForwardingLearner):
 
     def _with_samples(self, outcomes: Sequence[Outcome]) -> list[Outcome]:
         return [
-            one
+            outcome
             if (sample := self._samples.popleft()) is None
-            else Outcome(one.prepared, replace(one.learned, retrieval=sample))
-            for one in outcomes
+            else Outcome(outcome.prepared, replace(outcome.learned, retrieval=sample))
+            for outcome in outcomes
         ]

@@ -43,7 +43,7 @@ class ServedValues:
         heads: int,
     ) -> None:
         self._folder = folder
-        self._ids = [*dict.fromkeys(name for one in enrichers for name in one.id_columns)]
+        self._ids = [*dict.fromkeys(name for enricher in enrichers for name in enricher.id_columns)]
         self._numbers = layout.dense_width if enrichers else 0
         self._served = slice(1, 1 + max(heads, 1))
         self._dense = slice(self._served.stop, self._served.stop + self._numbers)

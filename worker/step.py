@@ -158,7 +158,10 @@ class Compensation:
 
     def applied_to(self, step: TrainingStep, prepared: Prepared, pulled: Pulled) -> TrainingStep:
         """Return the step with the pulled weight versions and gradient projections for delay compensation."""
-        rows = {table: projected(one, pulled.rows[table]) for table, one in step.rows.items()}
+        rows = {
+            table: projected(gradients, pulled.rows[table])
+            for table, gradients in step.rows.items()
+        }
         return replace(step, rows=rows, origin=self.origin(prepared, pulled))
 
 
@@ -285,10 +288,10 @@ def names_of(batch: Batch) -> dict[str, StateUpdate]:
         np.zeros(len(known), np.uint32),
         {*(known >> np.uint64(IDENTITY_BITS)).tolist()},
     )
-    for one in batch.columns.values():
-        if one.offsets is None and batch.size and int(one.fids[0]) >> IDENTITY_BITS in slots:
-            at = np.searchsorted(known[:-1], one.fids)
-            np.maximum.at(latest_s, at, times_s * (known[at] == one.fids))
+    for column in batch.columns.values():
+        if column.offsets is None and batch.size and int(column.fids[0]) >> IDENTITY_BITS in slots:
+            at = np.searchsorted(known[:-1], column.fids)
+            np.maximum.at(latest_s, at, times_s * (known[at] == column.fids))
     words = latest_s.view(np.float32)[:, None]
     return {
         table: StateUpdate(fids, np.hstack([rows, words[np.searchsorted(known, fids)]]))

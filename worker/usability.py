@@ -122,7 +122,7 @@ class Usability:
         """Count a batch's records and rejections. `dropped` is the reason if the whole batch was dropped."""
         if self._max_share is None or not records:
             return
-        blamed = Counter((one.reason, _cut(one.value)) for one in rejected)
+        blamed = Counter((record.reason, _cut(record.value)) for record in rejected)
         if dropped is not None:
             blamed[dropped, None] += records - len(rejected)
         self._parts.append(_Part(records, blamed))

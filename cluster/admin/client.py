@@ -169,7 +169,7 @@ class AdminClient(Closing):
 
     def rollback(self, epoch: int, skips: Skips, *, dry_run: bool) -> RollbackReport:
         """Restore a checkpoint and replay the stream from there, leaving out the ranges in `skips`."""
-        ranges = {partition: ranges_message(each) for partition, each in skips.items()}
+        ranges = {partition: ranges_message(ranges) for partition, ranges in skips.items()}
         request = pb.RollbackRequest(epoch=epoch, skips=ranges, dry_run=dry_run)
         response = self._call(self._stub.Rollback, request, LONG_S, changes=not dry_run, grows=True)
         return report_of(RollbackReport, response)
@@ -262,7 +262,7 @@ class AdminClient(Closing):
         changes = request.WhichOneof("change") is not None
         # Uses the long deadline because the job reads the stores of other jobs.
         response = self._call(self._stub.ServeModels, request, LONG_S, changes=changes)
-        return [report_of(ServedModel, one) for one in response.models]
+        return [report_of(ServedModel, model) for model in response.models]
 
     def _call(
         self,
@@ -352,7 +352,7 @@ def replicas_from_admin(
     address: host:port of the job's admin service. Give several, separated by commas, on a cluster: the
         service moves if its machine is lost.
     """
-    addresses = [one.strip() for one in address.split(",")]
+    addresses = [part.strip() for part in address.split(",")]
     first = 0  # index of the address that responded last
 
     def ask(number: int) -> tuple[str, ...]:
@@ -361,7 +361,7 @@ def replicas_from_admin(
         with AdminClient(addresses[number], token=token, tls=tls, timeout_s=timeout_s) as job:
             replicas = job.status().replicas
         first = number
-        return tuple(one.address for one in replicas if one.ready and one.address)
+        return tuple(replica.address for replica in replicas if replica.ready and replica.address)
 
     def ready_replicas() -> tuple[str, ...]:
         *others, last = range(first, first + len(addresses))

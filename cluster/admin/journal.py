@@ -83,4 +83,4 @@ def expire_line(freed: Mapping[str, int]) -> str:
 
 
 def models_line(models: Iterable[ServedModel]) -> str:
-    return ", ".join(f"{one.name} {one.share:.4g} ({one.label})" for one in models)
+    return ", ".join(f"{model.name} {model.share:.4g} ({model.label})" for model in models)

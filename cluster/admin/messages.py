@@ -88,7 +88,7 @@ def ranges_message(ranges: Iterable[tuple[int, int]]) -> pb.Ranges:
 
 
 def ranges_of(message: pb.Ranges) -> tuple[tuple[int, int], ...]:
-    return tuple((one.begin, one.end) for one in message.ranges)
+    return tuple((span.begin, span.end) for span in message.ranges)
 
 
 def _metric_of(message: pb.Metric) -> float | None:

@@ -56,7 +56,7 @@ class AddressWriter:
         """Write the list if it has changed. An empty list is ignored, because replicas may only be unheard."""
         if addresses and addresses != self._written:
             try:
-                self._location.write(ADDRESSES, [f"{one}\n".encode() for one in addresses])
+                self._location.write(ADDRESSES, [f"{address}\n".encode() for address in addresses])
             except StoreError as error:
                 if not self._has_failed:
                     logger.warning("cannot save the replicas' addresses; retrying: %s", error)

@@ -61,7 +61,9 @@ class AdminService(pb_grpc.AdminServicer):
         del request
         with _responding("tables", context):
             tables = self._target.tables()
-            return pb.ListTablesResponse(tables=[message_of(pb.TableStatus, one) for one in tables])
+            return pb.ListTablesResponse(
+                tables=[message_of(pb.TableStatus, table) for table in tables]
+            )
 
     def InspectFid(  # noqa: N802
         self, request: pb.InspectFidRequest, context: grpc.ServicerContext
@@ -88,7 +90,7 @@ class AdminService(pb_grpc.AdminServicer):
                 slot, table, request.rows, "weight" if request.heaviest else "seen"
             )
             return pb.InspectSlotResponse(
-                slots=[message_of(pb.InspectedSlot, one) for one in slots]
+                slots=[message_of(pb.InspectedSlot, slot) for slot in slots]
             )
 
     def ListCheckpoints(  # noqa: N802
@@ -96,7 +98,9 @@ class AdminService(pb_grpc.AdminServicer):
     ) -> pb.ListCheckpointsResponse:
         del request
         with _responding("snapshot list", context):
-            checkpoints = [message_of(pb.Checkpoint, one) for one in self._target.checkpoints()]
+            checkpoints = [
+                message_of(pb.Checkpoint, checkpoint) for checkpoint in self._target.checkpoints()
+            ]
             return pb.ListCheckpointsResponse(checkpoints=checkpoints)
 
     def CreateSnapshot(  # noqa: N802
@@ -124,7 +128,7 @@ class AdminService(pb_grpc.AdminServicer):
         self, request: pb.RollbackRequest, context: grpc.ServicerContext
     ) -> pb.RollbackReport:
         def work() -> pb.RollbackReport:
-            skips = {partition: ranges_of(one) for partition, one in request.skips.items()}
+            skips = {partition: ranges_of(ranges) for partition, ranges in request.skips.items()}
             for partition, ranges in skips.items():
                 _check_ranges(partition, ranges)
             report = self._target.rollback(request.epoch, skips, dry_run=request.dry_run)
@@ -196,7 +200,7 @@ class AdminService(pb_grpc.AdminServicer):
         change = request.WhichOneof("change")
         with _responding(f"models {change or 'list'}", context):
             models = _serve_models(self._target, request)
-            return pb.Models(models=[message_of(pb.ServedModel, one) for one in models])
+            return pb.Models(models=[message_of(pb.ServedModel, model) for model in models])
 
     def _operate(
         self,

@@ -107,4 +107,4 @@ def _is_aligned(job: CoordinatorContext, what: str, by_s: float, requested: Wait
     if answers.errors:
         return False
     positions = [status.positions for status in answers.results.values()]
-    return all(one == positions[0] for one in positions)
+    return all(position == positions[0] for position in positions)

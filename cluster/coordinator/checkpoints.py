@@ -204,7 +204,7 @@ class Checkpoints:
         job.fanout.each(
             "allocate memory for a checkpoint",
             job.leaders.all(),
-            lambda _, one: one.instance.port.prepare_seal(job.term),
+            lambda _, leader: leader.instance.port.prepare_seal(job.term),
             _SEAL_S,
         )
         now_us = job.clock.now_us()
@@ -220,7 +220,7 @@ class Checkpoints:
             job.fanout.each(
                 "cut",
                 job.leaders.all(),
-                lambda _, one: one.instance.port.cut(job.term, epoch, now_us),
+                lambda _, leader: leader.instance.port.cut(job.term, epoch, now_us),
                 _SEAL_S,
             )
             return True, job.members.merged()
@@ -251,7 +251,7 @@ class Checkpoints:
         return None if state is None else state.encode()
 
     def _commit(self, saved: _Saved, worker: bytes | None, skips: Skips) -> Manifest:
-        n_bytes = sum(one.n_bytes for one in saved.blocks.values())
+        n_bytes = sum(block.n_bytes for block in saved.blocks.values())
         rows = _summed([self._rows[shard] for shard in sorted(self._rows)])
         written = WrittenEpoch(saved.heads(), n_bytes, saved.at, worker, skips, rows)
         return self._store.commit(written)
@@ -277,7 +277,7 @@ class Checkpoints:
         answers = job.fanout.each(
             what,
             led,
-            lambda _, one: one.instance.port.seal(job.term, epoch, now_us),
+            lambda _, leader: leader.instance.port.seal(job.term, epoch, now_us),
             deadline_s,
             requested,
             # The next periodic version does not wait for a slow shard.
@@ -297,7 +297,7 @@ class Checkpoints:
         answers = job.saving.each(
             "save",
             saved.led,
-            lambda shard, one: one.instance.port.save(job.term, after[shard], upto),
+            lambda shard, leader: leader.instance.port.save(job.term, after[shard], upto),
             _SAVE_S,
             requested,
             while_progressing("save"),

@@ -44,25 +44,32 @@ def elect(
     may_keep: If False, the leader is always restored from the store.
     avoid: The process to replace. It is chosen only if there is no other.
     """
-    found = [one for one in candidates if one.status.process != avoid]
-    useful = [one for one in found if may_keep and _stands(one, shard, shards, saved)]
+    found = [candidate for candidate in candidates if candidate.status.process != avoid]
+    useful = [
+        candidate for candidate in found if may_keep and _stands(candidate, shard, shards, saved)
+    ]
     if useful:
         best = max(useful, key=_rank)
         return Election("adopt" if best.status.role == "leading" else "promote", best)
     # Prefer an empty process, which has nothing to lose and has free memory.
     ranked = sorted(
-        found or candidates, key=lambda one: (one.status.role != "empty", one.instance.name)
+        found or candidates,
+        key=lambda candidate: (candidate.status.role != "empty", candidate.instance.name),
     )
     return Election("restore", ranked[0]) if ranked else None
 
 
-def _rank(one: Candidate) -> tuple[bool, tuple[int, int], str]:
+def _rank(candidate: Candidate) -> tuple[bool, tuple[int, int], str]:
     """Return a sort key that prefers the current leader, then the newest model version."""
-    return one.status.role == "leading", _age(one.status.cursor), one.instance.name
+    return (
+        candidate.status.role == "leading",
+        _age(candidate.status.cursor),
+        candidate.instance.name,
+    )
 
 
-def _stands(one: Candidate, shard: int, shards: int, saved: Cursor) -> bool:
-    status = one.status
+def _stands(candidate: Candidate, shard: int, shards: int, saved: Cursor) -> bool:
+    status = candidate.status
     return (
         (status.shard, status.shards) == (shard, shards)
         and status.cursor is not None

@@ -95,7 +95,9 @@ class Fanout:
 
         calls = {key: (what, key, value.process) for key, value in of.items()}
         with self._changing:
-            self._overdue = {call: one for call, one in self._overdue.items() if not one.done()}
+            self._overdue = {
+                call: future for call, future in self._overdue.items() if not future.done()
+            }
             overdue = set(self._overdue)
         for key, value in of.items():
             if calls[key] in overdue:

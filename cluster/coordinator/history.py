@@ -127,7 +127,7 @@ class HistorySwitch:
     def _share(self) -> float | None:
         """Estimate the fraction of history trained on: by event time in the first pass, then by record count."""
         workers = self._job.members.workers().values()
-        times = [one.event_ts_us for one in workers if one.event_ts_us]
+        times = [worker.event_ts_us for worker in workers if worker.event_ts_us]
         if self._first_us is None or not times:
             return None
         length_us = max(1, self._source.until_us - self._first_us)

@@ -162,18 +162,18 @@ class Holds:
         if self._job.fleet.replicas:  # otherwise, `names` lacks the stored models
             with self._changing:
                 state.others = {name: at for name, at in state.others.items() if name in names}
-        followed = [one for name in names if (one := self._models.followed(name))]
-        self._stores |= {one.store for one in followed}
+        followed = [model for name in names if (model := self._models.followed(name))]
+        self._stores |= {model.store for model in followed}
         at, hold = state.checkpoint, state.hold
         if not state.is_paused and hold is not None and hold.checkpoint == at:
             at = None  # the guard has its own snapshot
         done = [self._try(self._pin_own, at), self._try(self._write)]  # 1
         if followed and not state.is_on:  # 2
-            done += [self._try(self._choose, one, number) for one in followed]
+            done += [self._try(self._choose, model, number) for model in followed]
             done.append(self._try(self._write))
         if not all(done) or number != self._changes:
             return False
-        kept = {one.store: state.others.get(one.name) for one in followed}
+        kept = {model.store: state.others.get(model.name) for model in followed}
         done = [self._try(self._unpin, url, kept.get(url)) for url in sorted(self._stores)]  # 3
         if all(done):
             self._stores = set(kept)
@@ -194,20 +194,26 @@ class Holds:
         state, catalog = self._job.publishing, CheckpointCatalog(open_location(model.store))
         hold, before, inventory = state.hold, state.others.get(model.name), catalog.survey()
         usable = [
-            one
-            for one in checkpoints_of(inventory)
-            if one.model == model.specs[0].model and not one.missing_files
-            if inventory.manifests[one.at].holds_model
+            checkpoint
+            for checkpoint in checkpoints_of(inventory)
+            if checkpoint.model == model.specs[0].model and not checkpoint.missing_files
+            if inventory.manifests[checkpoint.at].holds_model
         ]
         if not usable:
             raise NoCheckpointError(f"model {model.name} has no trained checkpoint yet")
         if before is None:
-            usable = [one for one in usable if one.created_us <= state.since_us] or usable
+            usable = [
+                checkpoint for checkpoint in usable if checkpoint.created_us <= state.since_us
+            ] or usable
         else:
-            usable = [one for one in usable if age_order(one.at) <= age_order(before)] or usable[:1]
+            usable = [
+                checkpoint for checkpoint in usable if age_order(checkpoint.at) <= age_order(before)
+            ] or usable[:1]
         if hold is not None and hold.checkpoint is not None:
             good = self._store.manifest_of(hold.checkpoint.epoch)
-            older = [one for one in usable if one.event_ts_us <= good.event_ts_us]
+            older = [
+                checkpoint for checkpoint in usable if checkpoint.event_ts_us <= good.event_ts_us
+            ]
             if not older:
                 self._report(
                     f"model {model.name} has no checkpoint as old as the last good one, so replicas "

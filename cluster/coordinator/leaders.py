@@ -31,7 +31,7 @@ class InstanceProcess:
 def live_processes(instances: Iterable[ShardInstance]) -> dict[str, InstanceProcess]:
     """Return the instances that have a live process, by name."""
     found = (InstanceProcess(instance, instance.process) for instance in instances)
-    return {one.instance.name: one for one in found if one.process is not None}
+    return {process.instance.name: process for process in found if process.process is not None}
 
 
 @dataclass(frozen=True, slots=True)
@@ -50,7 +50,7 @@ class ShardLeader:
 
 def while_progressing(work: Work) -> Callable[[ShardLeader | InstanceProcess, float], float]:
     """Return an `extend` for Fanout.each(), with which the deadline counts only time without progress."""
-    return lambda one, deadline_s: time_left_s(one.instance.port, work, deadline_s)
+    return lambda target, deadline_s: time_left_s(target.instance.port, work, deadline_s)
 
 
 class Leaders:

@@ -135,19 +135,25 @@ class Leadership:
         """Return the processes that could lead a shard. The process `avoid` is a last resort."""
         job = self._job
         there = live_processes(job.fleet.instances(shard))
-        others = {name: one for name, one in there.items() if one.process != avoid}
+        others = {name: process for name, process in there.items() if process.process != avoid}
         for requested in (others, there) if len(others) < len(there) else (there,):
             said = job.fanout.each(
-                "hello", requested, lambda _, one: one.instance.port.hello(), HELLO_S
+                "hello", requested, lambda _, process: process.instance.port.hello(), HELLO_S
             )
             if said.results:
                 break
         found = [Candidate(there[name].instance, status) for name, status in said.results.items()]
         # A fleet may not have noticed yet that a process has been replaced, or that it is gone.
-        current = [one for one in found if one.instance.process == one.status.process]
-        for one in current:
-            job.record(one.status)
-        return [one for one in current if self.admits(one.instance, one.status)]
+        current = [
+            candidate
+            for candidate in found
+            if candidate.instance.process == candidate.status.process
+        ]
+        for candidate in current:
+            job.record(candidate.status)
+        return [
+            candidate for candidate in current if self.admits(candidate.instance, candidate.status)
+        ]
 
     def admits(self, instance: ShardInstance, status: ShardServerStatus) -> bool:
         """Return whether a process runs the job's code."""

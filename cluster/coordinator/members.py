@@ -171,8 +171,8 @@ class Members:
         """Return the number of examples trained on, and the latest event time of the current assignments."""
         with self._changed:
             carried, reports = self._counting.carried, self._counting.last.values()
-            examples = sum(one.examples for one in (carried, *reports) if one is not None)
-            return examples, max((one.event_ts_us for one in reports), default=0)
+            examples = sum(report.examples for report in (carried, *reports) if report is not None)
+            return examples, max((report.event_ts_us for report in reports), default=0)
 
     @property
     def counted(self) -> Positions:

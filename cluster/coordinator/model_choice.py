@@ -151,7 +151,7 @@ class ModelChoice:
 
     def _report(self) -> None:
         names = {source.name for source in self.record.sources}
-        self._followed = {n: one for n, one in self._followed.items() if n in names}
+        self._followed = {n: model for n, model in self._followed.items() if n in names}
         self.faults = {name: fault for name, fault in self.faults.items() if name in names}
         self._wanted = ServedModels(
             version=self.record.version,

@@ -49,16 +49,16 @@ def model_scores(coordinator: Coordinator) -> dict[str, ModelScore]:
     }
 
 
-def compared(one: Windows, live: Windows) -> ModelScore | None:
+def compared(challenger: Windows, live: Windows) -> ModelScore | None:
     """Compare a model's log loss with the live model's over common time windows. Return None if there are
     none.
 
     The margin is a jackknife interval of the paired window differences, weighted by their examples.
     """
     common = [
-        (one[window], live[window])
-        for window in sorted(one.keys() & live.keys())
-        if one[window].metrics.examples == live[window].metrics.examples > 0
+        (challenger[window], live[window])
+        for window in sorted(challenger.keys() & live.keys())
+        if challenger[window].metrics.examples == live[window].metrics.examples > 0
     ]
     if not common:
         return None
@@ -78,7 +78,11 @@ def compared(one: Windows, live: Windows) -> ModelScore | None:
 
 def _closed(metrics: ProgressiveMetrics) -> Windows:
     """Return the closed windows. A challenger has no served predictions, so all models are scored at training."""
-    return {(one.begin_us, one.end_us): one for one in metrics.windows_at_training() if one.closed}
+    return {
+        (window.begin_us, window.end_us): window
+        for window in metrics.windows_at_training()
+        if window.closed
+    }
 
 
 def _stored(model: FollowedModel) -> Windows:

@@ -113,7 +113,7 @@ class Operations:
 
     def listed(self) -> tuple[Operation, ...]:
         with self._changing:
-            return tuple(one.seen() for one in self._in_flight)
+            return tuple(operation.seen() for operation in self._in_flight)
 
     @contextmanager
     def begun(self, name: str, *, is_single: bool = False) -> Iterator[RunningOperation]:
@@ -121,40 +121,40 @@ class Operations:
 
         With `is_single`, raises JobBusyError if an operation whose name has the same first word is in flight.
         """
-        one = RunningOperation(name, self._clock, self._notify)
+        operation = RunningOperation(name, self._clock, self._notify)
         with self._changing:
             for other in self._in_flight:
-                if is_single and other.kind == one.kind:
+                if is_single and other.kind == operation.kind:
                     raise _rejected(other, name)
             if self._is_stopping:
-                one.cancel(_STOPPING)  # it must not change the job after the last checkpoint
-            self._in_flight.append(one)
+                operation.cancel(_STOPPING)  # it must not change the job after the last checkpoint
+            self._in_flight.append(operation)
         try:
-            yield one
+            yield operation
         finally:
             with self._changing:
-                self._in_flight.remove(one)
-            one.ended.set()
+                self._in_flight.remove(operation)
+            operation.ended.set()
 
     @contextmanager
     def last(self, name: str) -> Iterator[RunningOperation]:
         """Register the job's shutdown, which cancels all waiting and later operations, and cannot be canceled."""
-        one = RunningOperation(name, self._clock, self._notify)
-        one.changes()
+        operation = RunningOperation(name, self._clock, self._notify)
+        operation.changes()
         with self._changing:
             self._is_stopping = True
             for other in self._in_flight:
                 other.cancel(_STOPPING)
-            self._in_flight.append(one)
+            self._in_flight.append(operation)
         try:
-            yield one
+            yield operation
         finally:
             with self._changing:
-                self._in_flight.remove(one)
+                self._in_flight.remove(operation)
 
     @contextmanager
     def alone(
-        self, one: RunningOperation, state: str | None, *, timeout_s: float = TURN_S
+        self, operation: RunningOperation, state: str | None, *, timeout_s: float = TURN_S
     ) -> Iterator[None]:
         """Hold the lock for changing the job, and report `state` as the job's state meanwhile.
 
@@ -164,11 +164,11 @@ class Operations:
         while not self.turn.acquire(timeout=_POLL_S):
             holder = self._holder
             if self._clock.monotonic_s() >= by_s:
-                raise _rejected(holder, one.name)
-            one.waits_for(f"{_called(holder)} to end")
-        self._holder, self.state = one, state
+                raise _rejected(holder, operation.name)
+            operation.waits_for(f"{_called(holder)} to end")
+        self._holder, self.state = operation, state
         try:
-            one.goes_on()
+            operation.goes_on()
             yield
         finally:
             self._holder = self.state = None
@@ -181,22 +181,22 @@ class Operations:
         """
         with self._changing:
             found = list(self._in_flight)
-        chosen = [one for one in found if name in (None, one.name)]
-        names = ", ".join(repr(one.name) for one in found)
+        chosen = [operation for operation in found if name in (None, operation.name)]
+        names = ", ".join(repr(operation.name) for operation in found)
         if not found:
             raise SpecError("there is no operation in progress to cancel")
         if not chosen:
             raise SpecError(f"no operation {name!r} is in progress; in progress: {names}")
         if name is None and len(chosen) > 1:
             raise SpecError(f"several operations are in progress; name the one to cancel: {names}")
-        one = chosen[-1]
-        seen = one.seen()
-        if not one.cancel("by an operator"):
+        operation = chosen[-1]
+        seen = operation.seen()
+        if not operation.cancel("by an operator"):
             raise JobBusyError(
-                f"{one.name} is already changing the job, so it can no longer be canceled; it will run "
+                f"{operation.name} is already changing the job, so it can no longer be canceled; it will run "
                 "to completion"
             )
-        one.ended.wait(_ENDED_S)
+        operation.ended.wait(_ENDED_S)
         return seen
 
 

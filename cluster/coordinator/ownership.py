@@ -124,7 +124,9 @@ class Partitions:
         if source is not None:
             # A later pass starts over at 0. A live stream has only one pass.
             at = positions if passes == 1 or self.staged is not None else {}
-            source.keep(job, {one: at.get(one, 0) for one in self._source.partitions()})
+            source.keep(
+                job, {partition: at.get(partition, 0) for partition in self._source.partitions()}
+            )
 
 
 class Ownership:
@@ -272,7 +274,9 @@ class Ownership:
         if (files := retired_in(saved)) != self._retired_in:
             positions = with_retired(self._store.checkpoints("reading offsets").location, saved)
             self.record_positions(positions)
-            self._retired_offsets = {one: at for one, at in positions.items() if one not in saved}
+            self._retired_offsets = {
+                partition: at for partition, at in positions.items() if partition not in saved
+            }
             self._retired = set(map(name_in_source, self._retired_offsets))
             self._retired_in, self._polled_s = files, None
 

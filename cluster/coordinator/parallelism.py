@@ -69,7 +69,7 @@ class Parallelism:
             due = min(2 * active, workers) * self._age
             reason = f"the model is young; more workers start at {due:,} examples"
             limits.append(WorkerLimit(active, reason))
-        return min(limits, key=lambda one: one.workers)
+        return min(limits, key=lambda limit: limit.workers)
 
 
 def _power_of_two(workers: float) -> int:

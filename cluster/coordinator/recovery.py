@@ -85,7 +85,7 @@ def fit_plan(
         return FittedPlan(fitted, tuple(notes))
     if before is None:
         return FittedPlan(fitted, (*notes, _BY_PLACE), rows=stored.rows)
-    in_file = [one.name for one in listed]
+    in_file = [feature.name for feature in listed]
     changes = (*notes, *describe_changes(before, now, in_file, wanted.reset))
     return FittedPlan(fitted, changes, rows=stored.rows)
 

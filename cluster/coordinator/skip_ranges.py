@@ -91,7 +91,11 @@ def _partition(name: str, known: Sequence[str]) -> str:
     """Resolve a partition or file name to a partition. Raises SpecError."""
     if name in known:
         return name
-    of_file = [one for one, title in titles_of(known).items() if name in (title, title_of(one))]
+    of_file = [
+        partition
+        for partition, title in titles_of(known).items()
+        if name in (title, title_of(partition))
+    ]
     if len(of_file) == 1:
         return of_file[0]
     raise SpecError(
@@ -118,12 +122,12 @@ def _newest_before(store: CheckpointStore, skips: Skips, passes: int) -> int | N
     def retired(file: str) -> Positions:
         return with_retired(store.location, {file: 0})
 
-    for one in reversed(manifests):
-        positions = one.positions
+    for manifest in reversed(manifests):
+        positions = manifest.positions
         for file in retired_in(positions):
             positions = expanded(positions, retired(file))
-        if not _learned_of(replace(one, positions=positions), skips, passes):
-            return one.at.epoch
+        if not _learned_of(replace(manifest, positions=positions), skips, passes):
+            return manifest.at.epoch
     return None
 
 

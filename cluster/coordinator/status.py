@@ -55,9 +55,9 @@ def job_status(
         generation=job.store.generation,
         epoch=max((shard.epoch for shard in shards), default=0),
         examples=0 if stream is None else stream.examples,
-        examples_per_s=sum(one.examples_per_s for one in reports) if is_learning else 0.0,
+        examples_per_s=sum(report.examples_per_s for report in reports) if is_learning else 0.0,
         event_ts_us=max(
-            [*(shard.event_ts_us for shard in shards), *(one.event_ts_us for one in reports)],
+            [*(shard.event_ts_us for shard in shards), *(report.event_ts_us for report in reports)],
             default=0,
         ),
         metrics=summary_of(metrics),
@@ -101,10 +101,10 @@ def standby_faults(coordinator: Coordinator) -> dict[int, str]:
     """Return the error of each standby that cannot follow its leader, by shard."""
     job, seen = coordinator.job, coordinator.supervisor.seen
     return {
-        shard: one.last_error
+        shard: status.last_error
         for shard in range(job.shards)
         for instance in job.fleet.instances(shard)
-        if (one := seen.get(instance.name)) is not None and one.last_error
+        if (status := seen.get(instance.name)) is not None and status.last_error
     }
 
 
@@ -117,12 +117,12 @@ def replica_heartbeats(job: CoordinatorContext) -> list[ReplicaHeartbeat]:
     """Return each replica's latest heartbeat, with unusable replicas marked as not ready."""
     absent = unusable_processes(job)
     found = []
-    for one in job.members.replicas():
-        why = absent.get(f"replica-{one.replica}")
-        status = one.status
+    for replica in job.members.replicas():
+        why = absent.get(f"replica-{replica.replica}")
+        status = replica.status
         if why is not None:
             status = replace(status, ready=False, last_error=f"down: {why}")
-        found.append(replace(one, status=status))
+        found.append(replace(replica, status=status))
     return found
 
 

@@ -139,7 +139,9 @@ class Supervisor:
         there = live_processes(
             instance for shard in range(job.shards) for instance in job.fleet.instances(shard)
         )
-        said = job.fanout.each("glance", there, lambda _, one: one.instance.port.hello(), _POLL_S)
+        said = job.fanout.each(
+            "glance", there, lambda _, process: process.instance.port.hello(), _POLL_S
+        )
         fit = {
             name: status
             for name, status in said.results.items()
@@ -196,7 +198,7 @@ class Supervisor:
         said = self._job.fanout.each(
             "confirm that it leads",
             suspected,
-            lambda _, one: one.instance.port.hello(),
+            lambda _, leader: leader.instance.port.hello(),
             _BESIDE_STANDBY_S if has_standbys else _CALL_TIMEOUT_S,
         )
         return [
@@ -213,7 +215,7 @@ class Supervisor:
         if by_s is None:
             return
         replicas = job.members.replicas(_REPORTED_WITHIN_S)
-        changed_over = sum(one.shards == job.shards for one in replicas)
+        changed_over = sum(replica.shards == job.shards for replica in replicas)
         if changed_over >= job.fleet.replicas or job.clock.monotonic_s() > by_s:
             self._retire_by_s = None
             job.fleet.retire(job.shards)

@@ -108,7 +108,7 @@ class Trainers:
 
     def follow(self, models: Iterable[FollowedModel]) -> None:
         """Start monitoring the training jobs of these models, and stop monitoring all others."""
-        wanted = {(one.name, one.added): one for one in models}
+        wanted = {(model.name, model.added): model for model in models}
         with self._changing:
             for key in self._watches.keys() - wanted.keys():
                 self._watches.pop(key).is_wanted = False

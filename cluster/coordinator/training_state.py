@@ -88,4 +88,6 @@ class TrainingState:
 
     def _counts(self) -> tuple[int, int]:
         states = self._job.members.states()
-        return sum(one.examples for one in states), sum(one.quarantine.records for one in states)
+        return sum(state.examples for state in states), sum(
+            state.quarantine.records for state in states
+        )

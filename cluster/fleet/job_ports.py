@@ -26,7 +26,7 @@ class JobPorts:
 
     def __init__(self, plan: Deployment, *services: Service) -> None:
         """Reserve the ports of the given services. Raises AdminStartError or ServerStartError."""
-        self._held: dict[Service, list[HeldPort]] = {one: [] for one in get_args(Service)}
+        self._held: dict[Service, list[HeldPort]] = {service: [] for service in get_args(Service)}
         waited_at = set(STARTING)
         taken: dict[int, str] = {}
         for service in services:

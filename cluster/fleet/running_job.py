@@ -85,7 +85,7 @@ class RunningJob:
         self._page: StatusPage | None = None
         self._tables: dict[int, list[TableStatus]] = {}
         self._state_tables = {
-            one.name for one in coordinator.job.plan.shards[0].tables if one.is_state
+            table.name for table in coordinator.job.plan.shards[0].tables if table.is_state
         }
         self._tables_due_s = float("-inf")
         self._refreshed: tuple[float, object] = 0.0, None
@@ -295,7 +295,7 @@ class RunningJob:
             allocated_bytes=sum(shard.allocated_bytes for shard in shards),
             history=self.coordinator.history if state == "training" else None,
             held=() if job.publishing.hold is None else job.publishing.hold.reasons,
-            stall=next((one.text for one in found), ""),
+            stall=next((problem.text for problem in found), ""),
             skew=WorkerSkew.of(shards),
             loop={name: value for name, value in summary.items() if name.startswith("loop_")},
             loop_problem=self._loop_problem(metrics if ended or stopped else None),
@@ -305,7 +305,7 @@ class RunningJob:
     def result(self, *, ended: bool) -> RunProgress:
         """Return the final progress after training has ended, querying each shard that is still reachable."""
         self.look()
-        known = {one.shard: one for one in shard_statuses(self.coordinator)}
+        known = {status.shard: status for status in shard_statuses(self.coordinator)}
         for shard, led in self.coordinator.job.leaders.all().items():
             with suppress(PsError):
                 now = led.instance.port.hello().status

@@ -34,8 +34,8 @@ def in_order(found: Sequence[Problem]) -> list[Problem]:
     An effect names its cause in place of advice. A cause is as severe as its worst effect.
     """
     first: dict[Kind, Problem] = {}
-    for one in found:
-        first.setdefault(one.kind, one)
+    for problem in found:
+        first.setdefault(problem.kind, problem)
 
     def cause_of(problem: Problem) -> Problem | None:
         kinds = CAUSES.get(problem.kind, ())
@@ -43,26 +43,28 @@ def in_order(found: Sequence[Problem]) -> list[Problem]:
 
     followers: dict[int, list[Problem]] = {}
     roots: list[Problem] = []
-    for one in found:
-        cause = cause_of(one)
+    for problem in found:
+        cause = cause_of(problem)
         if cause is None:
-            roots.append(one)
-        elif (one.kind, cause.kind) not in _MEANT:
-            followers.setdefault(id(cause), []).append(one)
+            roots.append(problem)
+        elif (problem.kind, cause.kind) not in _MEANT:
+            followers.setdefault(id(cause), []).append(problem)
 
     def reported(problem: Problem, cause: str) -> Iterator[Problem]:
         """Yield a health problem, followed by the problems that it causes. No problem is yielded twice."""
-        after = [list(reported(one, problem.text)) for one in followers.get(id(problem), ())]
-        levels = [problem.level, *(one.level for some in after for one in some)]
+        after = [
+            list(reported(follower, problem.text)) for follower in followers.get(id(problem), ())
+        ]
+        levels = [problem.level, *(entry.level for some in after for entry in some)]
         advice = "" if cause else problem.advice
         yield replace(problem, level=min(levels, key=LEVELS.index), advice=advice, cause=cause)
         for some in sorted(after, key=_rank):
             yield from some
 
     return [
-        one
-        for some in sorted((list(reported(one, "")) for one in roots), key=_rank)
-        for one in some
+        problem
+        for some in sorted((list(reported(root, "")) for root in roots), key=_rank)
+        for problem in some
     ]
 
 

@@ -39,8 +39,8 @@ def document(
         "started_us": status.started_us,
         "now_us": status.now_us,
         "state": status.state,
-        "operations": [asdict(one) for one in status.operations],
-        "problems": [asdict(one) for one in problems_of(job)],
+        "operations": [asdict(operation) for operation in status.operations],
+        "problems": [asdict(problem) for problem in problems_of(job)],
         "examples": status.examples,
         "event_ts_us": status.event_ts_us,
         "epoch": status.epoch,
@@ -54,47 +54,47 @@ def document(
         "wanted": asdict(job.wanted),
         "shards": [
             {
-                "shard": one.shard,
-                "epoch": one.epoch,
-                "generation": one.generation,
-                "rows": one.rows,
-                "bytes": one.allocated_bytes,
-                "standby_epoch": one.standby_epoch,
+                "shard": shard.shard,
+                "epoch": shard.epoch,
+                "generation": shard.generation,
+                "rows": shard.rows,
+                "bytes": shard.allocated_bytes,
+                "standby_epoch": shard.standby_epoch,
             }
-            for one in status.shards
+            for shard in status.shards
         ],
         "replicas": [
             {
-                "replica": one.replica,
-                "address": one.status.address,
-                "node": one.node,
-                "ready": one.status.ready,
-                "epochs": one.status.epochs,
-                "rows": one.status.rows,
-                "age_s": one.status.age_s,
-                "staleness_s": max(one.counts.staleness_by_shard_s.values(), default=None),
-                "staleness_p99_s": one.status.staleness_p99_s,
-                "answered": one.counts.requests.responded,
-                "failed": one.counts.requests.calls - one.counts.requests.responded,
-                "unused_impressions": one.counts.requests.unused_impressions,
-                "dropped_impressions": dict(one.counts.requests.dropped_impressions),
-                "error": one.status.last_error,
-                "serving_pid": one.status.serving_pid,
-                "why_in_threads": one.status.why_in_threads,
+                "replica": replica.replica,
+                "address": replica.status.address,
+                "node": replica.node,
+                "ready": replica.status.ready,
+                "epochs": replica.status.epochs,
+                "rows": replica.status.rows,
+                "age_s": replica.status.age_s,
+                "staleness_s": max(replica.counts.staleness_by_shard_s.values(), default=None),
+                "staleness_p99_s": replica.status.staleness_p99_s,
+                "answered": replica.counts.requests.responded,
+                "failed": replica.counts.requests.calls - replica.counts.requests.responded,
+                "unused_impressions": replica.counts.requests.unused_impressions,
+                "dropped_impressions": dict(replica.counts.requests.dropped_impressions),
+                "error": replica.status.last_error,
+                "serving_pid": replica.status.serving_pid,
+                "why_in_threads": replica.status.why_in_threads,
             }
-            for one in job.replicas
+            for replica in job.replicas
         ],
         "workers": [
             {
-                "worker": one.worker,
-                "node": one.node,
-                "phase": one.phase,
-                "examples_per_s": one.examples_per_s,
-                "stages": one.stages,
+                "worker": worker.worker,
+                "node": worker.node,
+                "phase": worker.phase,
+                "examples_per_s": worker.examples_per_s,
+                "stages": worker.stages,
             }
-            for one in job.workers
+            for worker in job.workers
         ],
-        "models": [asdict(one) for one in status.models],
+        "models": [asdict(model) for model in status.models],
         "absent": job.absent,
         "leaders": job.leaders,
         "is_replaced": job.is_replaced,
@@ -105,7 +105,7 @@ def document(
         if job.joined is None
         else {**asdict(job.joined), "waiting": job.joined.waiting},
         "lately": {"by_code": lately.by_code},
-        "incidents": [asdict(one) for one in incidents.latest()],
+        "incidents": [asdict(incident) for incident in incidents.latest()],
         "latest": history.latest._asdict(),
         "history": _history(history.series(after_s, coarse=coarse)),
     }
@@ -138,7 +138,7 @@ def _finite(value: Any) -> Any:
             return None
         return value if abs(value) >= 1e6 else float(f"{value:.{_DIGITS}g}")
     if isinstance(value, dict):
-        return {str(key): _finite(one) for key, one in value.items()}
+        return {str(key): _finite(item) for key, item in value.items()}
     if isinstance(value, list | tuple):
-        return [_finite(one) for one in value]
+        return [_finite(item) for item in value]
     return value

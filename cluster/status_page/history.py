@@ -105,16 +105,18 @@ class StatusHistory:
             if self._since_coarse == _FINE_PER_COARSE:
                 self._since_coarse = 0
                 latest = list(self._fine)[-_FINE_PER_COARSE:]
-                self._coarse.append((now_s, _mean([one for _, one in latest])))
+                self._coarse.append((now_s, _mean([sample for _, sample in latest])))
 
     def series(self, after_s: float = 0.0, *, coarse: bool = False) -> SampleSeries:
         """Return the samples after a time."""
         with self._changing:
             kept = [
-                (at, one) for at, one in (self._coarse if coarse else self._fine) if at > after_s
+                (at, sample)
+                for at, sample in (self._coarse if coarse else self._fine)
+                if at > after_s
             ]
         every_s = EVERY_S * _FINE_PER_COARSE if coarse else EVERY_S
-        columns = np.array([one for _, one in kept], np.float32)
+        columns = np.array([sample for _, sample in kept], np.float32)
         return SampleSeries(
             every_s, [at for at, _ in kept], columns.reshape(-1, len(Sample._fields))
         )
@@ -130,7 +132,9 @@ class StatusHistory:
 
         A replica's first report is skipped, because its totals may span days.
         """
-        known = {(one.replica, one.process): one.counts.requests for one in job.replicas}
+        known = {
+            (replica.replica, replica.process): replica.counts.requests for replica in job.replicas
+        }
         heard = {replica for replica, _ in self._requests}
         new = [
             counts.since(self._requests.get((replica, process), RequestCounts()))
@@ -142,7 +146,7 @@ class StatusHistory:
 
 
 def _sample(job: JobSnapshot, lately: RequestCounts, requests_per_s: float) -> Sample:
-    status, ready = job.status, [one for one in job.replicas if one.status.ready]
+    status, ready = job.status, [replica for replica in job.replicas if replica.status.ready]
     metrics = status.metrics
 
     def window(name: str) -> float:
@@ -155,9 +159,9 @@ def _sample(job: JobSnapshot, lately: RequestCounts, requests_per_s: float) -> S
         staleness_s=max(
             (
                 seconds
-                for one in ready
-                for seconds in (*one.counts.staleness_by_shard_s.values(), one.status.age_s)
-                if one.counts.staleness_by_shard_s
+                for replica in ready
+                for seconds in (*replica.counts.staleness_by_shard_s.values(), replica.status.age_s)
+                if replica.counts.staleness_by_shard_s
                 and seconds is not None
                 and is_own_model_live(status)
             ),

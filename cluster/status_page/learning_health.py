@@ -47,7 +47,7 @@ def of_learning(job: JobSnapshot) -> Iterator[Problem]:
 
 
 def _of_impressions(job: JobSnapshot) -> Iterator[Problem]:
-    served = summed(RequestCounts, (one.counts.requests for one in job.replicas))
+    served = summed(RequestCounts, (replica.counts.requests for replica in job.replicas))
     lost, lately = served.dropped_impressions, job.lately.dropped_impressions
     total = served.written_impressions + sum(lost.values())
     yield from _dropped("Replicas have", lost, total, lately)
@@ -85,14 +85,16 @@ def stalls(
 
 
 def _of_source(workers: Sequence[WorkerHeartbeat]) -> Iterator[Problem]:
-    reasons = dict.fromkeys(one.unread for one in workers if one.unread)
+    reasons = dict.fromkeys(worker.unread for worker in workers if worker.unread)
     if reasons:
         text = f"The stream cannot be read: {'; '.join(reasons)}"
         yield Problem(
             "bad", text, "readable partitions are still trained on, and no data is lost", "source"
         )
         return
-    silent_s = max((one.stalled_s for one in workers if one.stalled_at == "read"), default=0.0)
+    silent_s = max(
+        (worker.stalled_s for worker in workers if worker.stalled_at == "read"), default=0.0
+    )
     if silent_s >= STALLED_S:
         yield Problem(
             "bad",
@@ -103,16 +105,20 @@ def _of_source(workers: Sequence[WorkerHeartbeat]) -> Iterator[Problem]:
 
 
 def _of_workers(workers: Sequence[WorkerHeartbeat]) -> Iterator[Problem]:
-    stalled = [one for one in workers if one.stalled_s >= STALLED_S and one.stalled_at != "read"]
+    stalled = [
+        worker
+        for worker in workers
+        if worker.stalled_s >= STALLED_S and worker.stalled_at != "read"
+    ]
     if not stalled:
         return
-    longest = max(stalled, key=lambda one: one.stalled_s)
+    longest = max(stalled, key=lambda worker: worker.stalled_s)
     guess = _GUESSES.get(longest.stalled_at, "")
     if len(stalled) == len(workers):
         text = f"Training has stalled for {longest.stalled_s:,.0f} s, although the stream has more records"
         yield Problem("bad", text, guess, "learning")
     else:
-        names = ", ".join(f"worker-{one.worker}" for one in stalled)
+        names = ", ".join(f"worker-{worker.worker}" for worker in stalled)
         text = (
             f"Training has stalled on {names} for {longest.stalled_s:,.0f} s, although the stream has "
             "more records"

@@ -88,13 +88,15 @@ def of_shards(job: JobSnapshot) -> Iterator[Problem]:
         return
     away = {name.partition(".")[0] for name in job.absent}
     alone = [
-        one.shard
-        for one in status.shards
-        if one.standby_epoch is None and f"shard-{one.shard}" not in away
+        shard.shard
+        for shard in status.shards
+        if shard.standby_epoch is None and f"shard-{shard.shard}" not in away
     ]
     if alone:
         text = f"Shard {listed(alone)} has no standby"
-        why = next((job.standby_faults[one] for one in alone if one in job.standby_faults), None)
+        why = next(
+            (job.standby_faults[shard] for shard in alone if shard in job.standby_faults), None
+        )
         advice = (
             "a standby is starting"
             if why is None
@@ -102,9 +104,9 @@ def of_shards(job: JobSnapshot) -> Iterator[Problem]:
         )
         yield Problem("warning", text, advice, "standby")
     behind = [
-        one.shard
-        for one in status.shards
-        if one.standby_epoch is not None and one.epoch - one.standby_epoch > _LAGGING_EPOCHS
+        shard.shard
+        for shard in status.shards
+        if shard.standby_epoch is not None and shard.epoch - shard.standby_epoch > _LAGGING_EPOCHS
     ]
     if behind:
         yield Problem("warning", f"The standby of shard {listed(behind)} is behind", "", "standby")
@@ -115,12 +117,12 @@ def of_replicas(job: JobSnapshot) -> Iterator[Problem]:
     wanted = job.wanted.replicas
     if not wanted:
         return
-    ready = [one for one in job.replicas if one.status.ready]
+    ready = [replica for replica in job.replicas if replica.status.ready]
     away = sum(name.startswith("replica-") for name in job.absent)
     faults = [
-        one.status.last_error
-        for one in job.replicas
-        if not one.status.ready and f"replica-{one.replica}" not in job.absent
+        replica.status.last_error
+        for replica in job.replicas
+        if not replica.status.ready and f"replica-{replica.replica}" not in job.absent
     ]
     why = next(
         filter(None, faults), "the model is still loading, which takes longer for large models"
@@ -131,9 +133,9 @@ def of_replicas(job: JobSnapshot) -> Iterator[Problem]:
         missing = _count(wanted - len(ready) - away, "replica")
         advice = f"the other replicas are serving; {why}"
         yield Problem("warning", f"{missing} of {wanted} not ready", advice, "serving")
-    for one in ready:
-        if one.status.last_error:
-            text = f"Replica {one.replica}: {one.status.last_error}"
+    for replica in ready:
+        if replica.status.last_error:
+            text = f"Replica {replica.replica}: {replica.status.last_error}"
             yield Problem("warning", text, kind="following")
     stale_s = _stale_s(job.status, ready)
     if stale_s is not None:
@@ -152,9 +154,9 @@ def served_during_hold(status: JobStatus, replicas: Sequence[ReplicaHeartbeat]) 
         return f"replicas serve model version {epoch:,} until the data is normal again"
     served = {
         f"{model.name} at version {version:,}"
-        for one in replicas
-        for model in one.models.models
-        if one.status.ready and model.name == (one.models.live or status.job)
+        for replica in replicas
+        for model in replica.models.models
+        if replica.status.ready and model.name == (replica.models.live or status.job)
         for version in (model.epochs if model.checkpoint is None else [model.checkpoint.epoch])
     }
     if not served:
@@ -170,15 +172,15 @@ def _stale_s(status: JobStatus, ready: Sequence[ReplicaHeartbeat]) -> float | No
     # If another model is promoted, the job's own weights are not served.
     if status.phase not in _PUBLISHING or not is_own_model_live(status):
         return None
-    stale = [one for one in ready if (one.status.age_s or 0.0) > _STALE_S]
+    stale = [replica for replica in ready if (replica.status.age_s or 0.0) > _STALE_S]
     if status.phase == "finished":
         # After training ends, old weights are fine if they are the final ones.
-        stale = [one for one in stale if _lacks_epochs(one, status)]
-    return max((one.status.age_s or 0.0 for one in stale), default=None)
+        stale = [replica for replica in stale if _lacks_epochs(replica, status)]
+    return max((replica.status.age_s or 0.0 for replica in stale), default=None)
 
 
 def _lacks_epochs(replica: ReplicaHeartbeat, status: JobStatus) -> bool:
-    sealed = {one.shard: one.epoch for one in status.shards}
+    sealed = {shard.shard: shard.epoch for shard in status.shards}
     return any(epoch < sealed.get(shard, 0) for shard, epoch in enumerate(replica.status.epochs))
 
 

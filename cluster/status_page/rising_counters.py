@@ -34,7 +34,8 @@ class RisingCounters:
         if family.type == "counter":
             with self._lock:
                 family.samples = [
-                    one._replace(value=self._read(family.name, one, job)) for one in family.samples
+                    sample._replace(value=self._read(family.name, sample, job))
+                    for sample in family.samples
                 ]
                 if job.status.phase != "starting":
                     self._complete.add(family.name)

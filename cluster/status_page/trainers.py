@@ -30,7 +30,7 @@ def is_own_model_live(status: JobStatus) -> bool:
 
 
 def _of_serving(status: JobStatus, model: ServedModel) -> Iterator[Problem]:
-    others = max((one.ready for one in status.models), default=0)
+    others = max((model.ready for model in status.models), default=0)
     if model.label == "live" and model.ready < others:
         yield Problem(
             "warning",

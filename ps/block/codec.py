@@ -84,7 +84,7 @@ def encoded_parts(block: Block) -> Iterator[bytes | memoryview]:
 
 
 def _flags(block: Block) -> int:
-    return _PARTIAL if any(one.indexes is not None for one in block.dense.values()) else 0
+    return _PARTIAL if any(delta.indexes is not None for delta in block.dense.values()) else 0
 
 
 def _header_and_arrays(block: Block) -> tuple[bytes, list[npt.NDArray[Any]]]:

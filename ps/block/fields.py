@@ -86,7 +86,7 @@ class Fields:
 
     def entries(self, what: str, length: int | None) -> Iterator[Fields]:
         """Read a list of lists, each of which must have `length` fields unless that is None."""
-        return (Fields(self._name, one, what, length) for one in self.inner(what)._left)  # noqa: SLF001
+        return (Fields(self._name, entry, what, length) for entry in self.inner(what)._left)  # noqa: SLF001
 
     def named(self, what: str, length: int | None) -> Iterator[tuple[str, Fields]]:
         """Yield (name, entry) for a list of entries that each start with a name. Names must strictly ascend."""

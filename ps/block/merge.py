@@ -203,7 +203,7 @@ def merge_blocks(blocks: Sequence[Block]) -> Block:
 
 
 def _merged_rows(parts: Sequence[TableDelta]) -> TableDelta:
-    filled = [one for one in parts if one.fids.size or one.removed.size]
+    filled = [part for part in parts if part.fids.size or part.removed.size]
     if len(filled) == 1 and filled[0].fids.size + filled[0].removed.size > _FIRST_ENTRIES:
         # Do not copy a large update among empty ones, such as a rollback.
         return filled[0]

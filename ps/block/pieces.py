@@ -41,7 +41,11 @@ def first_piece(model: str, shard: int, rows: Mapping[str, int]) -> Block:
 
 def announced_rows(first: Block) -> dict[str, int]:
     """Return the row counts that a first piece announces, for which a reader can size its indexes."""
-    return {} if first.tables else {name: one.rows_admitted for name, one in first.counters.items()}
+    return (
+        {}
+        if first.tables
+        else {name: counters.rows_admitted for name, counters in first.counters.items()}
+    )
 
 
 def rows_piece(first: Block, tables: Mapping[str, TableDelta]) -> Block:

@@ -89,7 +89,7 @@ def split_deltas(
     for name, value in whole.items():
         if name in sliced and shards > 1:
             slices = (Slice(name, value.weights.shape, shard, shards) for shard in range(shards))
-            held.update({one.key: one.cut(value) for one in slices})
+            held.update({piece.key: piece.cut(value) for piece in slices})
         else:
             held[name] = value
     return held
@@ -101,7 +101,7 @@ def join_deltas(held: Mapping[str, DenseDelta]) -> dict[str, DenseDelta]:
     for name, (shape, slices) in sliced.items():
         by_element, shared = zip(*map(_state_of, slices), strict=True)
         whole[name] = DenseDelta(
-            np.concatenate([one.weights for one in slices]).reshape(shape),
+            np.concatenate([piece.weights for piece in slices]).reshape(shape),
             np.append(np.concatenate(by_element, axis=1), shared[0]),
         )
     return whole
@@ -181,11 +181,11 @@ def _grouped(
     whole: dict[str, T] = {}
     found: dict[tuple[str, tuple[int, ...], int], dict[int, T]] = {}
     for key, value in held.items():
-        one = slice_of(key)
-        if one is None:
+        piece = slice_of(key)
+        if piece is None:
             whole[key] = value
         else:
-            found.setdefault((one.name, one.shape, one.shards), {})[one.shard] = value
+            found.setdefault((piece.name, piece.shape, piece.shards), {})[piece.shard] = value
     return whole, {
         name: (shape, [slices[shard] for shard in range(shards)])
         for (name, shape, shards), slices in found.items()

@@ -88,8 +88,8 @@ def pool_vectors(
                 store(pooled, at, load(pooled, at) + load(values, i) * weight)
         total = square = _ZERO
         for f in range(fields):
-            one = load(pooled, f * dim + d)
-            total, square = total + one, square + one * one
+            term = load(pooled, f * dim + d)
+            total, square = total + term, square + term * term
         store(pooled, sums_at + d, total)
         store(pooled, squares_at + d, square)
     product = _ZERO

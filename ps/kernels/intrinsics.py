@@ -124,9 +124,9 @@ def match_tags(typingctx: Any, tags: Any, index: Any, tag: Any) -> Any:
             address_of(context, builder, signature.args[0], args[0], args[1]), lanes.as_pointer()
         )
         line = builder.load(pointer, align=32)
-        one = builder.insert_element(ir.Constant(lanes, ir.Undefined), args[2], i32(0))
+        first_lane = builder.insert_element(ir.Constant(lanes, ir.Undefined), args[2], i32(0))
         every = ir.Constant(ir.VectorType(i32, 16), [0] * 16)
-        wanted = builder.shuffle_vector(one, ir.Constant(lanes, ir.Undefined), every)
+        wanted = builder.shuffle_vector(first_lane, ir.Constant(lanes, ir.Undefined), every)
         equal = builder.icmp_unsigned("==", line, wanted)
         return builder.zext(builder.bitcast(equal, i16), i64)
 
@@ -213,8 +213,8 @@ def splat(builder: Any, value: Any, lanes: int) -> Any:
     """Broadcast a float to an LLVM vector with `lanes` elements."""
     nothing = ir.Constant(ir.VectorType(ir.FloatType(), lanes), ir.Undefined)
     every = ir.Constant(ir.VectorType(ir.IntType(32), lanes), [0] * lanes)
-    one = builder.insert_element(nothing, value, ir.IntType(32)(0))
-    return builder.shuffle_vector(one, nothing, every)
+    first_lane = builder.insert_element(nothing, value, ir.IntType(32)(0))
+    return builder.shuffle_vector(first_lane, nothing, every)
 
 
 @intrinsic

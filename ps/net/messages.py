@@ -254,10 +254,12 @@ def window_response(window: Window | None) -> bytes:
 
 def read_window_response(data: bytes) -> Window | None:
     with _read_response(data, MessageKind.WINDOW).reading(1) as head:
-        one = head.optional_inner("window")
-        if one is None:
+        fields = head.optional_inner("window")
+        if fields is None:
             return None
-        return Window(one.integer(least=-1), one.optional_integer(), one.flag(), one.flag())
+        return Window(
+            fields.integer(least=-1), fields.optional_integer(), fields.flag(), fields.flag()
+        )
 
 
 def read_request(

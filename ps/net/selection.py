@@ -40,7 +40,9 @@ class Selection:
                 for name, columns in self.tables
                 if name in block.tables
             },
-            dense={name: DenseDelta(one.weights, _NO_STATE) for name, one in block.dense.items()},
+            dense={
+                name: DenseDelta(delta.weights, _NO_STATE) for name, delta in block.dense.items()
+            },
             filters={},
         )
 
@@ -88,10 +90,10 @@ class SelectionCache:
     def _encodings(self, block: Block) -> _Encodings:
         """Return a model update's cache entry, creating it if needed. Only the newest ones stay cached."""
         with self._lock:
-            found = next((one for one in self._newest if one.block is block), None)
+            found = next((entry for entry in self._newest if entry.block is block), None)
             if found is None:
                 found = _Encodings(block)
                 self._newest.append(found)
-                self._newest.sort(key=lambda one: (one.block.generation, one.block.epoch))
+                self._newest.sort(key=lambda entry: (entry.block.generation, entry.block.epoch))
                 del self._newest[:-_CACHED_BLOCKS]
             return found

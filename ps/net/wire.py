@@ -259,7 +259,7 @@ class Message:
             )
         _verify(view[: -_CHECKSUM.size], *_CHECKSUM.unpack(view[-_CHECKSUM.size :]))
         if kind not in expected:
-            names = " or ".join(one.name.lower() for one in expected)
+            names = " or ".join(kind.name.lower() for kind in expected)
             raise CorruptMessageError(f"received a message of kind {kind}, expected {names}")
         self.kind = expected[expected.index(kind)]
         self._head = _unpacked(view[_PRELUDE.size : _PRELUDE.size + head_bytes])

@@ -296,10 +296,10 @@ def _boosted(samples: F32, errors: F32, curvatures: F32) -> Iterator[tuple[int, 
     write_bins(values, thresholds, bins)
     by_example = bins.T.copy()
 
-    def sides(each: F32) -> tuple[F32, F32]:
-        """Return the sums of `each` below and above every threshold."""
+    def sides(terms: F32) -> tuple[F32, F32]:
+        """Return the sums of `terms` below and above every threshold."""
         sums = np.zeros((len(values), _BINS + 1), np.float32)
-        add_to_bins(by_example, each, sums)
+        add_to_bins(by_example, terms, sums)
         running = sums[:, :_BINS].cumsum(axis=1)
         return running[:, :-1], running[:, -1:] - running[:, :-1]
 

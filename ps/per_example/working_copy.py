@@ -45,7 +45,9 @@ class WorkingCopy:
         [self.spec] = (spec for spec in shards[0].tables if spec.name == table)
         # This table stays empty, and supplies the settings and the clock.
         self._empty = Table(replace(self.spec, capacity_rows=1), seed=shards[0].seed).rows
-        self._dense = DenseStore((one for at in shards for one in at.dense if not one.held), 0)
+        self._dense = DenseStore(
+            (variable for at in shards for variable in at.dense if not variable.held), 0
+        )
         width, state_width = self.spec.width, self.spec.state_width
         self._layout = RowLayout(width + state_width, width, 0, width, state_width, 0, 0)
         at = self._empty.layout

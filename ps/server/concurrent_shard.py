@@ -119,7 +119,7 @@ class ConcurrentShard:
         # The cursors at which a reader may wait for the first block.
         self._before_log = {begin.block.cursor}
         self._poll = _poll(shard, self._aligner)
-        floats = max((one.width + one.state_width for one in self.spec.tables), default=0)
+        floats = max((table.width + table.state_width for table in self.spec.tables), default=0)
         self._first_turn_rows = _FIRST_TURN_BYTES // (_ROW_BYTES + _FLOAT_BYTES * floats)
 
     @property
@@ -231,7 +231,7 @@ class ConcurrentShard:
             shard, generation, at = self._shard, self.generation, self.uncommitted.end
             first = first_piece(self.spec.model, self.number, names := _rows(shard))
         yield first
-        rows = ({name: one} for name in names for one in shard.table(name).export_pieces())
+        rows = ({name: piece} for name in names for piece in shard.table(name).export_pieces())
         while True:
             with self._sealing:
                 self._finish()

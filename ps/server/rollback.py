@@ -50,7 +50,9 @@ class Comparison:
         restore(self._begin)
 
     def _begin(self) -> Callable[[str, TableDelta], None]:
-        self._marks = {name: np.zeros(one.rows.used, np.uint8) for name, one in self._live.items()}
+        self._marks = {
+            name: np.zeros(table.rows.used, np.uint8) for name, table in self._live.items()
+        }
         self._absent = defaultdict[str, Table](lambda: Table(TableSpec("rollback", 1, Overwrite())))
         return self._mark
 
@@ -114,7 +116,7 @@ def compared(table: Table, rows: TableDelta) -> tuple[I64, Bool]:
     fids = np.concatenate([rows.fids, rows.removed])
     result = np.empty(fids.size, np.int64), np.zeros(rows.fids.size, np.bool_)
     columns = rows.last_seen_s, rows.weights, rows.state
-    seen_s, weights, state = (for_kernel(one).reshape(-1).view(np.uint32) for one in columns)
+    seen_s, weights, state = (for_kernel(column).reshape(-1).view(np.uint32) for column in columns)
     live = table.rows
     compare_rows(live.reading, live.layout, fids, seen_s, weights, state, *scratch(), *result)
     return result

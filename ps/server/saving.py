@@ -40,8 +40,8 @@ def save(
     before, blocks = uncommitted.take(after, upto)  # 2
     if not blocks:
         return SavedBlock(replace(before.head, after=after), 0, before.rows, quiet=True)
-    merged = SealedBlock(merge_blocks([one.block for one in blocks]), blocks[-1].rows)  # 3
-    if is_quiet(before.block, [one.block for one in blocks]):
+    merged = SealedBlock(merge_blocks([entry.block for entry in blocks]), blocks[-1].rows)  # 3
+    if is_quiet(before.block, [entry.block for entry in blocks]):
         return SavedBlock(merged.head, 0, merged.rows, quiet=True)
     n_bytes = write_block(location, merged.block, on_progress)  # 4
     return SavedBlock(merged.head, n_bytes, merged.rows)

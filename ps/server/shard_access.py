@@ -103,7 +103,9 @@ class ShardAccess:
 
     def export(self) -> Block:
         """Export a full snapshot of the shard. Pulls and pushes wait while it is copied."""
-        return self._holding("a base snapshot").look(lambda one: one.export(self._clock.now_us()))
+        return self._holding("a base snapshot").look(
+            lambda shard: shard.export(self._clock.now_us())
+        )
 
     def _holding(self, requested: str) -> ConcurrentShard:
         held = self._held

@@ -43,7 +43,9 @@ def restored_shard(
     """
     if manifest is None:
         return Shard(spec)
-    needed = sum(manifest.rows.get(one.name, 0) * row_bytes(one) for one in spec.tables) // shards
+    needed = (
+        sum(manifest.rows.get(table.name, 0) * row_bytes(table) for table in spec.tables) // shards
+    )
     if needed + _LIBRARIES_BYTES > (limit := memory_limit_bytes()):
         raise SpecError(
             f"shard {spec.shard} has {size(needed)} of rows, too much for a container or machine with "

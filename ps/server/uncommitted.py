@@ -111,7 +111,7 @@ class UncommittedBlocks:
                 raise BlockGapError(
                     self._begin.block.shard, after.epoch + 1, self._begin.block.epoch + 1
                 )
-            ends = [one.block.epoch for one in self._blocks]
+            ends = [entry.block.epoch for entry in self._blocks]
             last = ends.index(upto) + 1 if upto in ends else None
             blocks = self._blocks[number:last]
             if blocks:
@@ -134,7 +134,7 @@ class UncommittedBlocks:
             with self._changing:
                 runs = self._runs()
             for run in runs:
-                merged = SealedBlock(merge_blocks([one.block for one in run]), run[-1].rows)
+                merged = SealedBlock(merge_blocks([entry.block for entry in run]), run[-1].rows)
                 with self._changing:
                     self._replace(run, merged)
 
@@ -147,8 +147,8 @@ class UncommittedBlocks:
         return [run for run in runs if len(run) > 1]
 
     def _replace(self, run: list[SealedBlock], merged: SealedBlock) -> None:
-        first = next((i for i, one in enumerate(self._blocks) if one is run[0]), None)
-        if first is None or any(one.block.cursor in self._saves for one in run[:-1]):
+        first = next((i for i, entry in enumerate(self._blocks) if entry is run[0]), None)
+        if first is None or any(entry.block.cursor in self._saves for entry in run[:-1]):
             return  # the store's cursor has moved into this run, or is about to
         self._blocks[first : first + len(run)] = [merged]
         self._merged_bytes = block_bytes(merged.block)
@@ -157,5 +157,5 @@ class UncommittedBlocks:
         """Count the updates up to model version `after`, or return None if no update ends there."""
         if after == self.begin:
             return 0
-        ends = (i for i, one in enumerate(self._blocks, start=1) if one.block.cursor == after)
+        ends = (i for i, entry in enumerate(self._blocks, start=1) if entry.block.cursor == after)
         return next(ends, None)

@@ -74,9 +74,11 @@ def _synthetic(shard: Shard, step: int, fids: dict[str, U64]) -> Push:
             trained = replace(rows[table.name], grads=whole, projections=zeros[:, 0])
             rows[table.name + WITH_STATE] = trained
     dense = {name: np.zeros_like(value) for name, value in shard.pull_dense().items()}
-    for one in shard.spec.dense:
-        if isinstance(one.optimizer, SampleMerger):
-            dense[one.name] = np.ones((one.optimizer.sample_rows(one.shape), _ROWS), np.float32)
+    for variable in shard.spec.dense:
+        if isinstance(variable.optimizer, SampleMerger):
+            dense[variable.name] = np.ones(
+                (variable.optimizer.sample_rows(variable.shape), _ROWS), np.float32
+            )
     return Push(
         (Span("warm-up", step, step + 1),),
         event_ts_us=0,

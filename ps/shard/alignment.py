@@ -164,7 +164,7 @@ class Aligner:
     def _granted(self, window: Window, report: Report, records: int) -> Window:
         """Update the worker skew metrics, and return the worker's time window with a batch size limit."""
         assert self._rules is not None  # noqa: S101  # a reader has joined
-        ticks = [one.tick for one in self._readers.values() if one.state != "idle"]
+        ticks = [reader.tick for reader in self._readers.values() if reader.state != "idle"]
         slowest = min(tick for tick in ticks if tick is not None)
         foremost = max(min(window.end, report.fits_until), report.ticks[0])
         # Readers in different passes over the stream are not compared.
@@ -174,7 +174,7 @@ class Aligner:
         size = self._rules.batch_size
         if window.has_barrier or size is None:
             return window
-        working = sum(one.state == "working" for one in self._readers.values())
+        working = sum(reader.state == "working" for reader in self._readers.values())
         share = max(int(_budget(size, records, working)) // max(working, 1), 1)
         return replace(window, batch_size=share if share < size else None)
 
@@ -230,10 +230,10 @@ class Aligner:
         """Skip workers that have timed out, and open the next time window if all others are ready."""
         assert self._rules is not None  # noqa: S101  # a reader has joined
         timeout_s = self._rules.timeout_s
-        readers = [one for one in self._readers.values() if not one.is_skipped]
-        waiting = [one for one in readers if one.state == "waiting"]
-        live = [one for one in waiting if one.report is not None and one.report.is_live]
-        first = min(live, key=lambda one: one.waiting_since_s, default=None)
+        readers = [reader for reader in self._readers.values() if not reader.is_skipped]
+        waiting = [reader for reader in readers if reader.state == "waiting"]
+        live = [reader for reader in waiting if reader.report is not None and reader.report.is_live]
+        first = min(live, key=lambda reader: reader.waiting_since_s, default=None)
         is_urgent = first is not None and now_s - first.waiting_since_s > timeout_s
         is_overdue = self._blocked_s is not None and now_s - self._blocked_s > timeout_s
         for reader in readers:
@@ -246,17 +246,19 @@ class Aligner:
         if self._window.has_barrier and self._horizon < self._window.end:
             self._horizon, self._blocked_s = self._window.end, None
             self.version += 1
-        waiting = [one for one in waiting if not one.is_skipped]
-        if not waiting or any(one.state == "working" and not one.is_skipped for one in readers):
+        waiting = [reader for reader in waiting if not reader.is_skipped]
+        if not waiting or any(
+            reader.state == "working" and not reader.is_skipped for reader in readers
+        ):
             return
-        joined = sum(len(one.partitions) for one in self._readers.values())
+        joined = sum(len(reader.partitions) for reader in self._readers.values())
         if joined >= self._awaited_partitions or is_overdue:
             self._open(waiting, self._rules, records)
 
     def _open(self, waiting: list[_Reader], rules: Membership, records: int) -> None:
-        reports = [one.report for one in waiting if one.report is not None]
-        begin = min(one.ticks[0] for one in reports)
-        end = min(one.fits_until for one in reports)
+        reports = [reader.report for reader in waiting if reader.report is not None]
+        begin = min(report.ticks[0] for report in reports)
+        end = min(report.fits_until for report in reports)
         if rules.batch_size is not None:
             end = min(end, _tick_after(reports, _budget(rules.batch_size, records, len(reports))))
         if rules.drift_ticks is None:
@@ -275,16 +277,16 @@ class Aligner:
         self.version += 1
 
     def _is_reading(self) -> bool:
-        return any(one.must_read for one in self._readers.values())
+        return any(reader.must_read for reader in self._readers.values())
 
     def _is_behind(self, tick: int) -> bool:
         return tick < self._horizon
 
     def _is_earlier_waiting(self) -> bool:
         return any(
-            one.state == "waiting" and one.tick is not None and one.tick < self._begin
-            for one in self._readers.values()
-            if not one.is_skipped
+            reader.state == "waiting" and reader.tick is not None and reader.tick < self._begin
+            for reader in self._readers.values()
+            if not reader.is_skipped
         )
 
 
@@ -303,8 +305,12 @@ def _holds_back(reader: _Reader, waiting: _Reader | None) -> bool:
 
 def _tick_after(reports: list[Report], examples: float) -> int:
     """Estimate the event time, in ticks, up to which the workers together have this many examples."""
-    ticks = np.concatenate([one.ticks for one in reports])
-    more = np.concatenate([2.0 ** np.arange(-1, len(one.ticks) - 1).clip(0) for one in reports])
+    ticks = np.concatenate([report.ticks for report in reports])
+    more = np.concatenate(
+        [2.0 ** np.arange(-1, len(report.ticks) - 1).clip(0) for report in reports]
+    )
     order = np.argsort(ticks, kind="stable")
     at = np.searchsorted(np.cumsum(more[order]) * _UNREPORTED, examples)
-    return int(ticks[order[at]]) if at < len(order) else max(one.fits_until for one in reports)
+    return (
+        int(ticks[order[at]]) if at < len(order) else max(report.fits_until for report in reports)
+    )

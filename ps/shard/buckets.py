@@ -61,8 +61,8 @@ def specs_by_shard(whole: ShardSpec, shards: int) -> tuple[ShardSpec, ...]:
     shard_map = even_shard_map(shards)
     dense: list[list[DenseSpec]] = [[] for _ in range(shards)]
     for variable in whole.dense:
-        for one in _sliced(variable, shards):
-            dense[dense_owner(one.key, shard_map)].append(one)
+        for piece in _sliced(variable, shards):
+            dense[dense_owner(piece.key, shard_map)].append(piece)
     return tuple(replace(whole, dense=tuple(own), shard=number) for number, own in enumerate(dense))
 
 

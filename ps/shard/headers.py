@@ -113,9 +113,9 @@ def apply_header(block: Block, progress: Progress, tables: Tables, dense: DenseS
 
 def check_weights(spec: ShardSpec, block: Block) -> Block:
     """Return a shard's block. Raises NonFiniteWeightsError if a trained weight is NaN or infinite."""
-    trained = {one.name for one in spec.tables if not one.is_state}
-    found = [(name, one.weights) for name, one in block.tables.items() if name in trained]
-    for name, weights in found + [(name, one.weights) for name, one in block.dense.items()]:
+    trained = {table.name for table in spec.tables if not table.is_state}
+    found = [(name, delta.weights) for name, delta in block.tables.items() if name in trained]
+    for name, weights in found + [(name, delta.weights) for name, delta in block.dense.items()]:
         if not np.isfinite(weights).all():
             raise NonFiniteWeightsError(
                 f"training diverged: {name!r} has NaN or infinite weights, so the model cannot be saved "

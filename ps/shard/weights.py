@@ -60,7 +60,7 @@ class FrozenWeights:
             for name, table in empty.items()
         }
         self._dense = join_weights(
-            {key: one for shard in shards for key, one in shard.dense.items()}
+            {key: variable for shard in shards for key, variable in shard.dense.items()}
         )
 
     def pull(self, fids: Mapping[str, U64]) -> Pulled:

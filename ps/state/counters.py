@@ -121,13 +121,13 @@ class CounterValues:
         """Describe one ID's counts, means and age in a line."""
         parts = []
         for outcome, name in enumerate(self.outcomes):
-            each = (
+            phrases = (
                 f"{round(count):,} in {format_duration(window_s)}"
                 for count, window_s in zip(
                     self.counts[row, :, outcome].tolist(), self.windows_s, strict=True
                 )
             )
-            parts.append(f"{name} {', '.join(each)}")
+            parts.append(f"{name} {', '.join(phrases)}")
         for column, name in enumerate(self.numbers):
             means = zip(self.means[row, :, column].tolist(), self.windows_s, strict=True)
             known = [f"{mean:.4g} in {format_duration(s)}" for mean, s in means if mean == mean]
@@ -151,7 +151,7 @@ def parts_of(numbers: F64) -> U32:
     below = numbers < 0
     low, high = np.where(below, -low, low), np.where(below, -high, high)
     high += low >> half
-    each = (
+    parts = (
         given.astype(np.int64),
         np.zeros_like(low),
         low,
@@ -159,7 +159,7 @@ def parts_of(numbers: F64) -> U32:
         high,
         high >> PART_BITS,
     )
-    return np.stack([(part & ((1 << PART_BITS) - 1)).astype(np.uint32) for part in each], axis=-1)
+    return np.stack([(part & ((1 << PART_BITS) - 1)).astype(np.uint32) for part in parts], axis=-1)
 
 
 def total_counts(rule: WindowedCounters, rows: F32) -> I64:
@@ -228,13 +228,13 @@ def _means(cells: I64, shares: F64) -> F64:
 def _outcomes(features: Features, count: int) -> tuple[str, ...]:
     """Recover the outcome names from input names such as "item click rate 1h rank"."""
     found = ["views"]
-    for one in features:
-        if one.kind != "statistic":
+    for feature in features:
+        if feature.kind != "statistic":
             continue
-        *ids, last = dict(one.settings).get("ids", "").split(", ")
+        *ids, last = dict(feature.settings).get("ids", "").split(", ")
         is_after = last == "after"
         of = " > ".join(ids) if is_after else " & ".join([*ids, last])
-        words = one.name.removeprefix(of).split(" ")
+        words = feature.name.removeprefix(of).split(" ")
         measure = next((at for at, word in enumerate(words) if word in _MEASURES), 0)
         if words[measure] == "mean":
             continue

@@ -44,7 +44,7 @@ def name_tables(ttl_s: Mapping[int, int | None]) -> list[TableSpec]:
     """
     from trilith.ps.state.tables import state_table
 
-    first, *others = (state_table(*one, AttachToEmbedding(), ttl_s) for one in _WIDTHS.items())
+    first, *others = (state_table(*entry, AttachToEmbedding(), ttl_s) for entry in _WIDTHS.items())
     return [first, *(replace(t, on_full="evict") for t in others)]
 
 

@@ -65,7 +65,9 @@ def _attach(table: Table, fids: U64, rows: F32, now_s: int) -> None:
     width, due = table.spec.width, ~table.contains(fids)
     seen_s = np.full(len(fids), now_s, np.uint32)
     times_s = rows[:, width].view(np.uint32) if rows.shape[1] > width else seen_s
-    for slot, ttl_s in ((one.slot, one.ttl_s) for one in table.spec.slots if one.ttl_s is not None):
+    for slot, ttl_s in (
+        (policy.slot, policy.ttl_s) for policy in table.spec.slots if policy.ttl_s is not None
+    ):
         own = np.flatnonzero(fids >> _SLOT_BITS == slot)
         ages_s = np.maximum(now_s - times_s[own].astype(np.int64), 0)
         ages_s -= ages_s % max(ttl_s // _TTL_STEPS, 1)
@@ -83,15 +85,15 @@ class StateTables:
     def __init__(self, tables: Mapping[str, Table]) -> None:
         self._tables = tables
         self._attached = {
-            name: one
-            for name, one in tables.items()
-            if isinstance(one.spec.rule, AttachToEmbedding)
+            name: table
+            for name, table in tables.items()
+            if isinstance(table.spec.rule, AttachToEmbedding)
         }
-        slots = {policy.slot for one in self._attached.values() for policy in one.spec.slots}
+        slots = {policy.slot for table in self._attached.values() for policy in table.spec.slots}
         self._embeddings = {
-            name: [np.uint64(policy.slot) for policy in one.spec.slots if policy.slot in slots]
-            for name, one in sorted(tables.items())
-            if not one.spec.is_state
+            name: [np.uint64(policy.slot) for policy in table.spec.slots if policy.slot in slots]
+            for name, table in sorted(tables.items())
+            if not table.spec.is_state
         }
 
     def apply(self, updates: Mapping[str, StateUpdate], now_s: int) -> None:

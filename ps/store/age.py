@@ -33,7 +33,9 @@ def ages_by_stamps(newest_first: Sequence[Manifest], now_us: int) -> Mapping[Cur
         if manifest.created_us > later_us + _TOLERANCE_US:
             return None
         later_us = min(later_us, manifest.created_us)
-    return {each.at: (now_us - each.created_us) / _MICROSECONDS for each in newest_first}
+    return {
+        manifest.at: (now_us - manifest.created_us) / _MICROSECONDS for manifest in newest_first
+    }
 
 
 class CheckpointAges:

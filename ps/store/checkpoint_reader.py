@@ -54,7 +54,7 @@ class ChainReader:
             size = self._sizes[block_name(self.chain.shard, at)]
             head, pieces = read_in_pieces(self._location, self.chain.shard, at, on_read, size)
             changed = dense_after(dense, self._checked(head, number).dense)
-            if any(one.indexes is not None for one in changed.values()):
+            if any(delta.indexes is not None for delta in changed.values()):
                 name = block_name(self.chain.shard, at)
                 raise CorruptFileError(name, "changes a dense variable that no earlier file holds")
             dense |= changed
@@ -133,7 +133,9 @@ class CheckpointReader:
     def dense(self) -> dict[str, DenseDelta]:
         """Return all dense variables by name, reassembling those that are split across shards."""
         headers = filter(None, map(self.header, range(len(self.chains))))
-        return join_deltas({key: one for header in headers for key, one in header.dense.items()})
+        return join_deltas(
+            {key: delta for header in headers for key, delta in header.dense.items()}
+        )
 
     def rows(
         self, first_bucket: int, end_bucket: int, tables: Collection[str] | None = None

@@ -73,8 +73,10 @@ def combined_header(
 def _merged(filters: Sequence[FilterDelta]) -> FilterDelta:
     if len(filters) == 1:
         return filters[0]
-    lines = max(one.total_lines for one in filters)
-    first, *others = (one if one.total_lines == lines else enlarged(one, lines) for one in filters)
+    lines = max(counts.total_lines for counts in filters)
+    first, *others = (
+        counts if counts.total_lines == lines else enlarged(counts, lines) for counts in filters
+    )
     # Any filter of the same size and cell width will do: counts do not depend on the threshold.
     occurrences = NARROW_CEILING + 1 if first.wide else _LEAST_COUNTED
     merged = AdmissionFilter(

@@ -85,7 +85,7 @@ def merge_runs(
     for run in runs:
         at, is_merged = merged_at(run[-1]), len(run) > 1
         if is_merged:
-            block = merge_blocks([read_block(location, shard, one) for one in run])
+            block = merge_blocks([read_block(location, shard, cursor) for cursor in run])
             try:  # an earlier writer may have used the name, possibly for another run
                 is_merged = read_block(location, shard, at).follows == block.follows
             except FileMissingError:

@@ -62,7 +62,9 @@ def differences(
             if f"{name}.{slot}" not in dropped
         ]
     names = PartNames(stored.features, job.features, without_changed)
-    outdated = regressions_dropped(stored, {name: one.parts for name, one in job.dense.items()})
+    outdated = regressions_dropped(
+        stored, {name: variable.parts for name, variable in job.dense.items()}
+    )
     for name, variable in sorted(stored.dense.items()):
         if name in reset or name in outdated:
             continue
@@ -76,7 +78,7 @@ def differences(
 
 def rows_reset(stored: ModelDescription, reset: Collection[str]) -> frozenset[str]:
     """Return the names in `reset`, plus the embedding slot (TABLE.SLOT) of each feature named there."""
-    slots = (one.rows for one in stored.features or () if one.name in reset)
+    slots = (feature.rows for feature in stored.features or () if feature.name in reset)
     return frozenset(reset) | {rows for rows in slots if rows is not None}
 
 
@@ -85,7 +87,11 @@ def regressions_dropped(stored: ModelDescription, parts: Mapping[str, object]) -
 
     parts: The parts of each of the job's dense variables.
     """
-    own = (n for n, one in stored.dense.items() if one.optimizer in ("stacked_regression", "floor"))
+    own = (
+        n
+        for n, variable in stored.dense.items()
+        if variable.optimizer in ("stacked_regression", "floor")
+    )
     return {name for name in own if stored.dense[name].parts != parts.get(name)}
 
 

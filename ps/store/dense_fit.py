@@ -38,7 +38,7 @@ class PartNames:
         if stored is not None and job is not None:
             self._names = renamed_features(stored, job)
         self._reset = frozenset(reset)
-        self._numbers = frozenset(one.name for one in job or () if one.slot is None)
+        self._numbers = frozenset(feature.name for feature in job or () if feature.slot is None)
 
     def is_number(self, part: str) -> bool:
         """Return whether a part of a dense variable belongs to a numeric input rather than an embedding."""
@@ -108,8 +108,8 @@ class DenseFit:
         from trilith.ps.dense.store import DenseStore
 
         begun, at_zero = (
-            DenseStore([one], self._seed).export()[spec.name]
-            for one in (spec, replace(spec, init_scale=None))
+            DenseStore([variant], self._seed).export()[spec.name]
+            for variant in (spec, replace(spec, init_scale=None))
         )
         for axis, parts in enumerate(spec.parts):
             for name, begin, extent in _with_begins(parts or ()):

@@ -76,7 +76,7 @@ class ModelDescription:
     @property
     def state_tables(self) -> set[str]:
         """The names of the tables that hold state, such as statistics, rather than embeddings."""
-        embeddings = {one.table for one in self.features or ()}
+        embeddings = {feature.table for feature in self.features or ()}
         return {name for name in self.tables if name.startswith("@") and name not in embeddings}
 
 

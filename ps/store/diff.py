@@ -108,7 +108,9 @@ def diff_checkpoints(
             _dense_diff(name, old_dense.get(name), new_dense.get(name))
             for name in sorted({**old_dense, **new_dense})
         ),
-        positions=_moved(*(with_retired(location, one.positions) for one in (before, after))),
+        positions=_moved(
+            *(with_retired(location, manifest.positions) for manifest in (before, after))
+        ),
     )
 
 

@@ -169,7 +169,9 @@ def counter_tables(manifest: Manifest) -> dict[str, WindowedCounters]:
     """Return the merge rule of each table of statistics in a checkpoint."""
     tables = manifest.description.tables.items()
     return {
-        name: rule for name, one in tables if (rule := WindowedCounters.from_stored(one.optimizer))
+        name: rule
+        for name, table in tables
+        if (rule := WindowedCounters.from_stored(table.optimizer))
     }
 
 

@@ -398,8 +398,8 @@ class Maintenance:
         policy, after = self._policy, self._policy.compact_after
         sized = [(chain, sizes) for chain, _, sizes in self._measure() if chain.blocks]  # 1
         plans = [
-            (one, runs_to_merge(one, sizes, after.memory_bytes // _MERGE_COPIES))
-            for one, sizes in sized
+            (chain, runs_to_merge(chain, sizes, after.memory_bytes // _MERGE_COPIES))
+            for chain, sizes in sized
         ]
         total_bytes = self._base_bytes + self._bytes_since_base
         may_merge &= total_bytes >= policy.compact_least_bytes and not self._has_changed_much()
@@ -408,8 +408,8 @@ class Maintenance:
         try:
             if may_merge and all(2 * len(runs) <= after.blocks for _, runs in plans):
                 merges = [
-                    StoreTask("compacting", one.shard, partial(_merge_chain, one, runs))
-                    for one, runs in plans
+                    StoreTask("compacting", chain.shard, partial(_merge_chain, chain, runs))
+                    for chain, runs in plans
                 ]
                 merged = run(self._location, merges, self._check_wanted)  # 2
                 for (chain, _), blocks in zip(plans, merged, strict=True):
@@ -417,12 +417,14 @@ class Maintenance:
             else:
                 tasks = [
                     StoreTask(
-                        "compacting", one.shard, partial(_compact_chain, one, after.memory_bytes)
+                        "compacting",
+                        chain.shard,
+                        partial(_compact_chain, chain, after.memory_bytes),
                     )
-                    for one, _ in plans
+                    for chain, _ in plans
                 ]
                 run(self._location, tasks, self._check_wanted)  # 2
-                self._writer.adopt_bases({one.shard: one.cursor for one, _ in plans})  # 3
+                self._writer.adopt_bases({chain.shard: chain.cursor for chain, _ in plans})  # 3
         finally:
             self.compacting = False
         self._measure()

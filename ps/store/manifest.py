@@ -201,15 +201,15 @@ def _description_fields(description: ModelDescription) -> list[object]:
         if description.features is None
         else [
             [
-                one.name,
-                one.kind,
-                one.settings,
-                one.table,
-                one.slot,
-                [[member] for member in one.members],
-                one.in_use,
+                feature.name,
+                feature.kind,
+                feature.settings,
+                feature.table,
+                feature.slot,
+                [[member] for member in feature.members],
+                feature.in_use,
             ]
-            for one in description.features
+            for feature in description.features
         ],
         *([] if description.recipe is None else [description.recipe]),
     ]
@@ -278,15 +278,15 @@ def _read_features(features: Fields | None) -> Features | None:
         return None
     return tuple(
         FeatureDescription(
-            name=one.text(),
-            kind=one.text(),
-            settings=tuple((pair.text(), pair.text()) for pair in one.entries("setting", 2)),
-            table=one.optional_text(),
-            slot=one.optional_integer(),
-            members=tuple(member.text() for member in one.entries("member", 1)),
-            in_use=one.flag(),
+            name=entry.text(),
+            kind=entry.text(),
+            settings=tuple((pair.text(), pair.text()) for pair in entry.entries("setting", 2)),
+            table=entry.optional_text(),
+            slot=entry.optional_integer(),
+            members=tuple(member.text() for member in entry.entries("member", 1)),
+            in_use=entry.flag(),
         )
-        for one in (features.inner("feature", 7) for _ in range(features.length))
+        for entry in (features.inner("feature", 7) for _ in range(features.length))
     )
 
 

@@ -157,8 +157,8 @@ class RemoteLocation(Location):
                     page = remote.fs.call_s3("list_objects_v2", **query)
                 except FileNotFoundError:
                     return []
-                for one in page.get("Contents", ()):
-                    found.append(FileInfo(one["Key"].removeprefix(prefix), one["Size"]))
+                for entry in page.get("Contents", ()):
+                    found.append(FileInfo(entry["Key"].removeprefix(prefix), entry["Size"]))
                 if not page.get("IsTruncated"):
                     return found
                 query["ContinuationToken"] = page["NextContinuationToken"]

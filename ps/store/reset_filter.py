@@ -114,7 +114,9 @@ class ResetFilter:
         if not stored:
             return []
         sliced = _sliced_in(manifest.description) if self._sliced is None else self._sliced
-        whole = join_deltas({key: one for header in stored for key, one in header.dense.items()})
+        whole = join_deltas(
+            {key: delta for header in stored for key, delta in header.dense.items()}
+        )
         first = self.block(replace(stored[0], dense=whole))
         return [
             replace(first, dense=split_deltas(first.dense, sliced, shards)),
@@ -138,15 +140,18 @@ def filter_for(
     names = PartNames(stored.features, specs[0].features, reset)
     dropped = rows_reset(stored, reset)
     kept = {
-        one.slot for table in specs[0].tables if name_tables_in([table.name]) for one in table.slots
+        policy.slot
+        for table in specs[0].tables
+        if name_tables_in([table.name])
+        for policy in table.slots
     }
     dropped |= names_dropped(stored, dropped, kept)
     if not kept:
         dropped |= {*name_tables_in(stored.tables)}
-    dropped |= regressions_dropped(stored, {d.name: d.parts for one in specs for d in one.dense})
+    dropped |= regressions_dropped(stored, {d.name: d.parts for spec in specs for d in spec.dense})
     fit = DenseFit(stored, specs, names)
     before = _sliced_in(stored)
-    now = {one.name for spec in specs for one in spec.dense if one.held is not None}
+    now = {variable.name for spec in specs for variable in spec.dense if variable.held is not None}
     moved = ((before ^ now) | (before & fit.changed)) & (stored.dense.keys() - dropped)
     reslices = len(manifest.shards) > 1 and bool(moved)
     widths = {
@@ -164,5 +169,5 @@ def _sliced_in(description: ModelDescription) -> set[str]:
 def resettable(description: ModelDescription) -> set[str]:
     """Return the names of all of a model's features, tables, slots and dense variables."""
     slots = {f"{name}.{slot}" for name, table in description.tables.items() for slot in table.slots}
-    features = {one.name for one in description.features or ()}
+    features = {feature.name for feature in description.features or ()}
     return {*features, *description.tables, *slots, *description.dense}

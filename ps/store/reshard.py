@@ -57,8 +57,8 @@ def reshard_bases(
     ]
     surveys = run_tasks(location, reads)
     # If two shards disagree about the model of a generation, the task that reads the later one raises.
-    models = dict(pair for one in reversed(surveys) for pair in one.models.items())
-    headers = reset_filter.headers([one.header for one in surveys], manifest, shards)
+    models = dict(pair for survey in reversed(surveys) for pair in survey.models.items())
+    headers = reset_filter.headers([survey.header for survey in surveys], manifest, shards)
     if shards == len(manifest.shards):
         places = [chain.positions for chain in manifest.shards]
     else:
@@ -70,7 +70,7 @@ def reshard_bases(
         parts = [(manifest.shards[number], buckets) for number, buckets in shared.items()]
         write = partial(_write, parts, header, models, memory_bytes, reset_filter, source)
         writes.append(StoreTask("writing", shard, write))
-    about_bytes = sum(one.size_bytes for one in surveys)
+    about_bytes = sum(survey.size_bytes for survey in surveys)
 
     def on_written(n_bytes: int) -> None:
         if on_progress is not None:

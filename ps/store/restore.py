@@ -90,7 +90,7 @@ def resliced_dense(
     read = (ChainReader(location, chain, models).header() for chain in manifest.shards)
     stored = [header for header in read if header is not None]
     headers = reset_filter.headers(stored, manifest, len(manifest.shards))
-    return {key: one for header in headers for key, one in header.dense.items()}
+    return {key: delta for header in headers for key, delta in header.dense.items()}
 
 
 def taken_over(
@@ -102,7 +102,9 @@ def taken_over(
     """Adapt saved shard data to the job's current model. `resliced` is the result of resliced_dense()."""
     if resliced is None:
         return replace(reset_filter.block(block), model=spec.model)
-    own = {one.key: resliced[one.key] for one in spec.dense if one.key in resliced}
+    own = {
+        variable.key: resliced[variable.key] for variable in spec.dense if variable.key in resliced
+    }
     return replace(reset_filter.block(replace(block, dense={})), model=spec.model, dense=own)
 
 
@@ -198,7 +200,7 @@ class _Resharding:
                 self._manifest.positions,
                 owns_dense=keys.__contains__,
                 filters_of=[
-                    one for one, old in zip(headers, stored, strict=True) if old.touches(own)
+                    header for header, old in zip(headers, stored, strict=True) if old.touches(own)
                 ],
             )
             shard.adopt(replace(header, model=shard.spec.model))

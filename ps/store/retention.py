@@ -179,7 +179,9 @@ def prune(
 
 def _unused_retired(location: Location, inventory: Inventory) -> list[str]:
     """Return the files of retired offsets that no checkpoint needs. A newer one may be about to be used."""
-    used = {name for one in inventory.manifests.values() for name in retired_in(one.positions)}
+    used = {
+        name for manifest in inventory.manifests.values() for name in retired_in(manifest.positions)
+    }
     names = {info.name for info in location.list(RETIRED)} if used else set()
     return sorted(name for name in names - used if name < max(used))
 
@@ -221,7 +223,9 @@ def _seemingly_old(order: Sequence[Manifest], limit_s: float | None, now_us: int
     if limit_s is None:
         return set()
     limit_us = limit_s * _MICROSECONDS
-    return {each.at for each in order[1:] if not 0 <= now_us - each.created_us <= limit_us}
+    return {
+        manifest.at for manifest in order[1:] if not 0 <= now_us - manifest.created_us <= limit_us
+    }
 
 
 def _kept(

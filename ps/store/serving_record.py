@@ -121,7 +121,8 @@ def write_serving_record(location: Location, record: ServingRecord) -> None:
     """Atomically replace the record of which models the job serves. Raises StoreUnavailableError."""
     shares = [[name, round(share * _MILLION)] for name, share in record.shares.items()]
     sources = [
-        [one.name, one.text, one.file, one.folder, one.store, one.added] for one in record.sources
+        [source.name, source.text, source.file, source.folder, source.store, source.added]
+        for source in record.sources
     ]
     fields: list[object] = [record.version, record.live, shares, sources]
     if (held := record.held) is not None:  # earlier releases can read only a record without it

@@ -40,7 +40,9 @@ def within_copies(
     """
     order = [inventory.manifests[at] for at in newest_first(kept)]
     # The largest model counts, so that an accident that empties the model does not delete its history.
-    model_bytes = max(sum(inventory.bases.get(key, 0) for key in _bases(one)) for one in order)
+    model_bytes = max(
+        sum(inventory.bases.get(key, 0) for key in _bases(manifest)) for manifest in order
+    )
     # A model may have outgrown its base snapshots, or have none yet. A block holds each row at most once.
     blocks = (
         max((inventory.blocks.get((chain.shard, at), 0) for at in chain.blocks), default=0)
@@ -60,11 +62,11 @@ def within_copies(
         ages_us = [order[0].created_us - inventory.manifests[at].created_us for at in history]
         del history[_least_needed(ages_us)]
     found = {*fixed, *history}
-    for one in order:
-        if files.bytes + files.added(one) > most_bytes:
+    for manifest in order:
+        if files.bytes + files.added(manifest) > most_bytes:
             break
-        files.add(one.shards)
-        found.add(one.at)
+        files.add(manifest.shards)
+        found.add(manifest.at)
     return found
 
 
@@ -74,14 +76,14 @@ def _bases(manifest: Manifest) -> tuple[tuple[int, Cursor], ...]:
 
 def _cheapest(order: Sequence[Manifest]) -> list[Manifest]:
     """Omit each checkpoint for which one of a similar age has the same base snapshots and fewer blocks."""
-    first = {_bases(one): one for one in order}
+    first = {_bases(manifest): manifest for manifest in order}
     now_us = order[0].created_us
     return [
-        one
-        for one in order
-        if (oldest := first[_bases(one)]) is one
-        or one is order[0]
-        or 4 * (one.created_us - oldest.created_us) > now_us - one.created_us
+        manifest
+        for manifest in order
+        if (oldest := first[_bases(manifest)]) is manifest
+        or manifest is order[0]
+        or 4 * (manifest.created_us - oldest.created_us) > now_us - manifest.created_us
     ]
 
 

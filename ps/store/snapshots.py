@@ -57,7 +57,7 @@ def delete_snapshot(location: Location, name: str, *, dry_run: bool = False) -> 
         known = [snapshot_of(info.name) or "" for info in location.list(SNAPSHOTS)]
         raise NoCheckpointError(
             f"store {location.url} has no snapshot {name!r}; it has "
-            f"{', '.join(repr(one) for one in known if one) or 'none'}"
+            f"{', '.join(repr(snapshot) for snapshot in known if snapshot) or 'none'}"
         ) from error
     if not dry_run:
         location.delete([file])

@@ -81,13 +81,13 @@ def transfer_differences(
     left_out: list[str] = []
     if stored.features is not None and job.features is not None:
         afresh |= feature_differences(stored.features, job.features, reset)
-        in_job = {one.name for one in job.features if one.in_use}
+        in_job = {feature.name for feature in job.features if feature.in_use}
         in_job |= set(renamed_features(stored.features, job.features).values())
-        rows = {one.rows for one in job.features if one.in_use}
+        rows = {feature.rows for feature in job.features if feature.in_use}
         left_out += [
-            one.name
-            for one in stored.features
-            if one.name not in in_job and (one.rows is None or one.rows not in rows)
+            feature.name
+            for feature in stored.features
+            if feature.name not in in_job and (feature.rows is None or feature.rows not in rows)
         ]
     for name, table in stored.tables.items():
         if name in stored.state_tables:
@@ -126,11 +126,11 @@ def transfer_differences(
 def _with_new_state(
     stored: ModelDescription, job: ModelDescription, reset: Collection[str]
 ) -> dict[str, str]:
-    dense = {name: migrated_dense(name, one) for name, one in stored.dense.items()}
+    dense = {name: migrated_dense(name, variable) for name, variable in stored.dense.items()}
     pairs = {
-        name: (one.optimizer, of[name].optimizer)
+        name: (entry.optimizer, of[name].optimizer)
         for before, of in ((stored.tables, job.tables), (dense, job.dense))
-        for name, one in before.items()
+        for name, entry in before.items()
         if name in of and name not in reset and name not in stored.state_tables
     }
     return {
@@ -170,7 +170,9 @@ class TransferFilter(ResetFilter):
     def __init__(
         self, manifest: Manifest, specs: Sequence[ShardSpec], reset: Collection[str]
     ) -> None:
-        super().__init__(sliced={one.name for one in specs[0].dense if one.held is not None})
+        super().__init__(
+            sliced={variable.name for variable in specs[0].dense if variable.held is not None}
+        )
         self._kept = filter_for(manifest, specs, reset)
         self._model = specs[0].model
         state = manifest.description.state_tables

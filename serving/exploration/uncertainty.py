@@ -87,12 +87,12 @@ def uncertainty(
             continue
         lookup = inputs.lookups[field.table]
         places, offsets = lookup.inverse[field.name], inputs.batch.columns[field.name].offsets
-        each = (1 + gain) * variances[field.table][places]
+        variance = (1 + gain) * variances[field.table][places]
         if offsets is not None:
-            each = _pooled(each, offsets, is_mean=field.pooling == "mean")
-        whole += each
+            variance = _pooled(variance, offsets, is_mean=field.pooling == "mean")
+        whole += variance
         if not _is_shared(places, offsets, n):
-            own += each
+            own += variance
     return Uncertainty(np.sqrt(whole), np.sqrt(own))
 
 

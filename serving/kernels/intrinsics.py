@@ -85,8 +85,8 @@ def match_entries(typingctx: Any, entries: Any, index: Any, mask: Any, wanted: A
         line = builder.load(pointer, align=64)
 
         def spread(value: Any) -> Any:
-            one = builder.insert_element(nothing, value, i32(0))
-            return builder.shuffle_vector(one, nothing, every)
+            first_lane = builder.insert_element(nothing, value, i32(0))
+            return builder.shuffle_vector(first_lane, nothing, every)
 
         def bits(lanes_equal: Any) -> Any:
             return builder.zext(builder.bitcast(lanes_equal, i8), i64)

@@ -96,7 +96,7 @@ def warm_up_model(spec: ServingProcessSpec) -> None:
     """
     stores = {name: replace(made, shared=False) for name, made in spec.tables.items()}
     shapes = spec.make_model().dense_shapes()
-    dense = {name: np.zeros(one.shape, np.float32) for name, one in shapes.items()}
+    dense = {name: np.zeros(spec.shape, np.float32) for name, spec in shapes.items()}
     shard = ReplicaShard(ShardTables(stores), dense, ShardVersion(0, 0, 0, 0, 0))
     replica = Replica(spec.model, stores, SystemClock())
     replica.switch(ShardSet((shard,), stores))

@@ -36,7 +36,7 @@ class ServingProcess:
         new = [number for number in files if number not in self.known]
         for start in range(0, len(new), MOST_FILES):
             numbers = new[start : start + MOST_FILES]
-            opened = [files[one] for one in numbers]
+            opened = [files[number] for number in numbers]
             if not self.offer(SharedSegments(numbers), opened):
                 return False
             self.known.update(numbers)

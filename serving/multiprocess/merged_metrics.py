@@ -44,7 +44,9 @@ class MergedMetrics:
     def count(self, process: int, metrics: Sequence[Metric], *, is_live: bool = False) -> None:
         """Replace the stored metrics of a child process. is_live: Whether it holds the live model."""
         counted = _counts(metrics)
-        self._of_live = {one.name: one for one in metrics if is_live and one.name in _OF_LIVE}
+        self._of_live = {
+            metric.name: metric for metric in metrics if is_live and metric.name in _OF_LIVE
+        }
         with self._adding:
             self._running[process] = counted
 
@@ -56,9 +58,11 @@ class MergedMetrics:
     def requests(self) -> RequestCounts:
         """Return the Predict request counts of all processes so far."""
         with self._adding:
-            counted = [dict(one) for one in (*self._running.values(), self._ended)]
+            counted = [dict(counts) for counts in (*self._running.values(), self._ended)]
         return request_counts(
-            (name, dict(labels), value) for one in counted for (name, labels), value in one.items()
+            (name, dict(labels), value)
+            for counts in counted
+            for (name, labels), value in counts.items()
         )
 
     def collect(self) -> Iterator[Metric]:

@@ -364,9 +364,9 @@ class MultiprocessServer:
                 if self._changed.wait_for(lambda: self._stopping, _PULSE_S / 2):
                     return
                 serving = [
-                    one
+                    child
                     for instance in self._instances
-                    if (one := instance.process) and one.is_serving
+                    if (child := instance.process) and child.is_serving
                 ]
             self._attention_s = attention.look()
             for process in serving:
@@ -395,7 +395,7 @@ class MultiprocessServer:
     def _behind(self) -> list[ServingProcess]:
         """Return the serving processes that have not received the newest model version."""
         running = [instance.process for instance in self._instances if instance.process]
-        return [one for one in running if one.reported is not self._newest]
+        return [process for process in running if process.reported is not self._newest]
 
     def _report(self) -> None:
         """Send each new model version to every serving process, skipping versions that are already outdated."""

@@ -43,7 +43,7 @@ def shared(shards: ShardSet) -> tuple[list[SharedShard], dict[int, int]]:
     """
     reported: list[SharedShard] = []
     files: dict[int, int] = {}
-    for end, shard in [*((None, one) for one in shards.present()), *shards.interim.items()]:
+    for end, shard in [*((None, shard) for shard in shards.present()), *shards.interim.items()]:
         rows: dict[str, SharedRows] = {}
         for name, store in shard.tables.readers.items():
             if not isinstance(store, TableStore) or store.memory.fd is None:

@@ -36,11 +36,11 @@ class BoundPort:
         try:
             found = socket.getaddrinfo(name, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE)
             for family, kind, protocol, _, address in found[:1]:
-                one = socket.socket(family, kind, protocol)
-                self._sockets.append(one)
-                one.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-                one.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, 1)
-                one.bind(address)
+                listener = socket.socket(family, kind, protocol)
+                self._sockets.append(listener)
+                listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+                listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, 1)
+                listener.bind(address)
             self.port = self._sockets[0].getsockname()[1]
         except (OSError, UnicodeError) as error:
             self.release()

@@ -182,7 +182,9 @@ class SoleProcessServer(MultiprocessServer):
 
     def _behind(self) -> list[ServingProcess]:
         # A new child must not serve the job's own model while it loads a promoted one.
-        return [one for one in super()._behind() if one.reported or not self.awaits_live]
+        return [
+            process for process in super()._behind() if process.reported or not self.awaits_live
+        ]
 
     def _hear(self, instance: Instance, process: ServingProcess, message: object) -> None:
         match message:

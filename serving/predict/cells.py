@@ -65,14 +65,14 @@ def columns_of(requests: Sequence[WireRequest], of: I64, candidates: I64) -> dic
 
     The requests must have the same `columns`.
     """
-    kinds = np.concatenate([one.kinds for one in requests])
-    words = np.concatenate([one.words for one in requests])
-    origins = np.array([one.origins for one in requests])
-    sizes = np.array([one.size for one in requests])
+    kinds = np.concatenate([request.kinds for request in requests])
+    words = np.concatenate([request.words for request in requests])
+    origins = np.array([request.origins for request in requests])
+    sizes = np.array([request.size for request in requests])
     firsts = (np.cumsum(sizes) - sizes) * origins.shape[1]
-    lengths = np.array([len(one.body) for one in requests])
+    lengths = np.array([len(request.body) for request in requests])
     body_starts = (np.cumsum(lengths) - lengths)[of]
-    bodies = np.frombuffer(b"".join([one.body for one in requests]), np.uint8)
+    bodies = np.frombuffer(b"".join([request.body for request in requests]), np.uint8)
     found = {}
     for at, name in enumerate(requests[0].columns):
         if origins[:, at].any():
@@ -98,8 +98,8 @@ def _column(kinds: U8, words: I64, bodies: U8, body_starts: I64) -> Column | Non
             typed.append(pa.array(values, mask=is_empty))
     if len(typed) <= 1:
         return typed[0] if typed else None
-    rows = zip(*(one.to_pylist() for one in typed), strict=True)
-    given = (next((one for one in row if one is not None), None) for row in rows)
+    rows = zip(*(array.to_pylist() for array in typed), strict=True)
+    given = (next((value for value in row if value is not None), None) for row in rows)
     return pa.array([text_of(value) for value in given], pa.string())
 
 

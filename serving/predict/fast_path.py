@@ -89,15 +89,15 @@ class FastPathReader:
     @staticmethod
     def can_read(spec: FeatureSpec) -> bool:
         """Return whether the fast path applies: no computed columns, and only stored lists and vectors."""
-        several = {one.name for one in spec.given if one.has_many}
+        several = {feature.name for feature in spec.given if feature.has_many}
         return (
             not spec.computed
             and spec.missing == USUAL_MISSING
             and all(
-                one.is_remembered and not one.is_required and one.name not in spec.held
-                if one.reads == "values"
-                else several.isdisjoint(one.members)
-                for one in spec.given
+                feature.is_remembered and not feature.is_required and feature.name not in spec.held
+                if feature.reads == "values"
+                else several.isdisjoint(feature.members)
+                for feature in spec.given
             )
         )
 
@@ -199,32 +199,44 @@ class _Features:
         self.columns = spec.columns
         self._at = {name: at for at, name in enumerate(self.columns)}
         fields = {field.name: number for number, field in enumerate(spec.layout.fields)}
-        varying = [one for one in spec.given if one.reads != "values" and one.name not in spec.held]
-        plain = [one for one in spec.with_fids if one.reads == "id" and one.name not in spec.held]
+        varying = [
+            feature
+            for feature in spec.given
+            if feature.reads != "values" and feature.name not in spec.held
+        ]
+        plain = [
+            feature
+            for feature in spec.with_fids
+            if feature.reads == "id" and feature.name not in spec.held
+        ]
         self.plain = _Plain(
-            np.array([self._at[column] for one in plain for column in one.columns], np.int64),
-            np.array([slot_prefix(one.name, one.slot) for one in plain], np.uint64),
+            np.array(
+                [self._at[column] for feature in plain for column in feature.columns], np.int64
+            ),
+            np.array([slot_prefix(feature.name, feature.slot) for feature in plain], np.uint64),
             aliases(spec.missing),
         )
-        self._numbers = np.array([fields[one.name] for one in plain], np.int64)
-        names = {one.name for one in varying}
+        self._numbers = np.array([fields[feature.name] for feature in plain], np.int64)
+        names = {feature.name for feature in varying}
         self._others = [f for f in spec.in_dependency_order if f.reads != "id" and f.name in names]
         self._dense = [
-            (spec.layout.spans[one.name].start, one)
-            for one in varying
-            if isinstance(one, DenseFeature)
+            (spec.layout.spans[feature.name].start, feature)
+            for feature in varying
+            if isinstance(feature, DenseFeature)
         ]
         # The inputs and columns of the numbers that reach the model unchanged, and the other numbers.
-        raw = {at: self._at[one.columns[0]] for at, one in self._dense if _is_raw(one)}
+        raw = {at: self._at[feature.columns[0]] for at, feature in self._dense if _is_raw(feature)}
         self._raw = np.array([[*raw], [*raw.values()]], np.int64)
-        self._transformed = [(at, one) for at, one in self._dense if at not in raw]
+        self._transformed = [(at, feature) for at, feature in self._dense if at not in raw]
         # Lists and vectors are filled in from stored state, unless a request gives them.
-        listed = {name for one in spec.given if one.reads == "values" for name in one.columns}
+        listed = {
+            name for feature in spec.given if feature.reads == "values" for name in feature.columns
+        }
         self._listed = [self._at[name] for name in listed]
         self.scalar_columns = [name for name in self.columns if name not in listed]
         self._held, self._unknown = _constants(spec, names)
-        varying = [*self._others, *(one for _, one in self._dense)]
-        read = dict.fromkeys(name for one in varying for name in one.columns)
+        varying = [*self._others, *(feature for _, feature in self._dense)]
+        read = dict.fromkeys(name for feature in varying for name in feature.columns)
         self._read = [(name, self._at[name]) for name in read]
         self._fields = fields
 
@@ -265,10 +277,12 @@ class _Features:
         # Columns in which the candidates differ.
         origins = request.origins.tolist()
         own = {name for name, at in self._read if origins[at] == wire.CANDIDATES}
-        once, each = (_CellRows(request, self._at, own, rows, event_ts_us) for rows in (1, size))
+        once, per_candidate = (
+            _CellRows(request, self._at, own, rows, event_ts_us) for rows in (1, size)
+        )
         are_copied = self._raw.size and self._copy_numbers(request, found.numbers)
         for at, number in self._transformed if are_copied else self._dense:
-            rows = once if own.isdisjoint(number.columns) else each
+            rows = once if own.isdisjoint(number.columns) else per_candidate
             found.numbers[:, at] = number.extract(rows)
         names = list(self._fields)
         firsts = found.fids[: found.shared, None]
@@ -284,11 +298,11 @@ class _Features:
             if members and any(len(column.fids) > 1 for column in members.values()):
                 is_shared = False
                 members = {name: _repeated(column, size) for name, column in members.items()}
-            done[feature.name] = feature.extract(once if is_shared else each, members)
-        if once.is_odd or each.is_odd or once.rejections or each.rejections:
+            done[feature.name] = feature.extract(once if is_shared else per_candidate, members)
+        if once.is_odd or per_candidate.is_odd or once.rejections or per_candidate.rejections:
             return None
         # With a single candidate, every field counts as shared.
-        ordered = sorted(done.items(), key=lambda one: len(one[1].fids) > 1)
+        ordered = sorted(done.items(), key=lambda entry: len(entry[1].fids) > 1)
         return RequestFeatures(
             size,
             np.array([self._fields[name] for name, _ in ordered], np.int64),
@@ -303,12 +317,12 @@ def _constants(spec: FeatureSpec, varying: Collection[str]) -> tuple[dict[str, F
     """Return the IDs and the dense inputs that are the same in all requests. Other inputs are NaN."""
     nothing = pa.RecordBatch.from_pydict({name: pa.nulls(1) for name in ("\0", *spec.columns)})
     ids, numbers = {}, np.full(spec.dense_width, np.nan, np.float32)
-    for one in (one for one in spec.given if one.name not in varying):
-        rows = spec.held_rows.get(one.name) or InputRows(nothing, np.zeros(1, np.int64))
-        if isinstance(one, DenseFeature):
-            numbers[spec.layout.spans[one.name]] = one.extract(rows).reshape(-1)
-        elif isinstance(one, FidFeature) and not one.has_many:
-            ids[one.name] = one.extract(rows, {})
+    for feature in (feature for feature in spec.given if feature.name not in varying):
+        rows = spec.held_rows.get(feature.name) or InputRows(nothing, np.zeros(1, np.int64))
+        if isinstance(feature, DenseFeature):
+            numbers[spec.layout.spans[feature.name]] = feature.extract(rows).reshape(-1)
+        elif isinstance(feature, FidFeature) and not feature.has_many:
+            ids[feature.name] = feature.extract(rows, {})
     return ids, numbers
 
 

@@ -27,14 +27,14 @@ if TYPE_CHECKING:
 def user_histories(spec: FeatureSpec) -> list[History]:
     """Return the histories of the recommended item that belong to the user. The first one's `by` is the user."""
     item = spec.recommended
-    of_item = {item, *(one.name for one in spec.features if one.attribute_of == item)}
-    histories = (one for one in spec.features if isinstance(one, History))
-    return [one for one in histories if one.of == item and one.by not in of_item]
+    of_item = {item, *(feature.name for feature in spec.features if feature.attribute_of == item)}
+    histories = (feature for feature in spec.features if isinstance(feature, History))
+    return [feature for feature in histories if feature.of == item and feature.by not in of_item]
 
 
 def guest_fids(spec: FeatureSpec, guest: str) -> U64:
     """Return a guest's feature ID as a user (uint64[1]). The features must include a user's history."""
-    [user] = (one for one in spec.with_fids if one.name == user_histories(spec)[0].by)
+    [user] = (feature for feature in spec.with_fids if feature.name == user_histories(spec)[0].by)
     return _fids(spec, slot_prefix(user.name, user.slot), pa.array([guest]))
 
 
@@ -53,25 +53,29 @@ def given_items(spec: FeatureSpec, history: History, query: Query) -> U64:
 def with_given_histories(spec: FeatureSpec, batch: Batch, query: Query, pull: Pull) -> Batch:
     """Return a query's completed batch with the items that the query adds to its histories."""
     columns = dict(batch.columns)
-    for histories in (one for one in spec.enrichers if isinstance(one, Histories)):
-        for one in histories.features:
-            if query.guest and any(one.by == own.by for own in user_histories(spec)[:1]):
+    for histories in (enricher for enricher in spec.enrichers if isinstance(enricher, Histories)):
+        for feature in histories.features:
+            if query.guest and any(feature.by == own.by for own in user_histories(spec)[:1]):
                 guest = guest_fids(spec, query.guest)
-                merged = histories.merged(one, np.append(columns[one.by].fids[:1], guest), pull)
-                columns[one.name] = merged.take(np.zeros(batch.size, np.int64))
-            if len(given := given_items(spec, one, query)):
-                columns[one.name] = _in_front(given[: one.last], columns[one.name], one.last)
+                merged = histories.merged(
+                    feature, np.append(columns[feature.by].fids[:1], guest), pull
+                )
+                columns[feature.name] = merged.take(np.zeros(batch.size, np.int64))
+            if len(given := given_items(spec, feature, query)):
+                columns[feature.name] = _in_front(
+                    given[: feature.last], columns[feature.name], feature.last
+                )
     return replace(batch, columns=columns)
 
 
 def _in_front(given: U64, stored: FidColumn, most: int) -> FidColumn:
     """Put items before each example's stored items. An item that is in both counts only as given."""
-    each = np.arange(len(stored.lengths))
+    indexes = np.arange(len(stored.lengths))
     is_kept = ~np.isin(stored.fids, given)
-    owners = np.append(np.repeat(each, len(given)), np.repeat(each, stored.lengths)[is_kept])
-    fids = np.append(np.tile(given, len(each)), stored.fids[is_kept])
+    owners = np.append(np.repeat(indexes, len(given)), np.repeat(indexes, stored.lengths)[is_kept])
+    fids = np.append(np.tile(given, len(indexes)), stored.fids[is_kept])
     offsets = np.append(0, np.cumsum(np.bincount(owners)))
-    return FidColumn(fids[np.argsort(owners, kind="stable")], offsets).take(each, most)
+    return FidColumn(fids[np.argsort(owners, kind="stable")], offsets).take(indexes, most)
 
 
 def _fids(spec: FeatureSpec, prefix: np.uint64, values: Column) -> U64:

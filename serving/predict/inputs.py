@@ -55,8 +55,8 @@ def input_fields(spec: FeatureSpec) -> dict[str, InputField]:
 
     A computed column is replaced by its inputs. Crosses and time features add no columns.
     """
-    of = {one.name: one.of for one in spec.computed}
-    sizes = {one.name: one.size for one in spec.dense if one.has_many}
+    of = {column.name: column.of for column in spec.computed}
+    sizes = {feature.name: feature.size for feature in spec.dense if feature.has_many}
     fields: dict[str, InputField] = {}
     for feature in spec.features:
         for column in feature.columns:
@@ -69,10 +69,12 @@ def input_fields(spec: FeatureSpec) -> dict[str, InputField]:
             if column in of:
                 found = [InputField(name, "computed") for name in of[column]]
             others = dict.fromkeys((feature.name, column))
-            for one in found:
-                one = replace(one, features=tuple(name for name in others if name != one.name))
-                before = fields.get(one.name)
-                fields[one.name] = one if before is None else _merged(before, one)
+            for field in found:
+                field = replace(
+                    field, features=tuple(name for name in others if name != field.name)
+                )
+                before = fields.get(field.name)
+                fields[field.name] = field if before is None else _merged(before, field)
     return fields
 
 
@@ -96,12 +98,12 @@ def list_column(name: str, values: Column, lengths: I64) -> Column:
     return Lists(offsets, values).column
 
 
-def _merged(one: InputField, other: InputField) -> InputField:
-    kinds = [one.kind, *([other.kind] if other.kind not in one.kind.split("+") else [])]
+def _merged(first: InputField, other: InputField) -> InputField:
+    kinds = [first.kind, *([other.kind] if other.kind not in first.kind.split("+") else [])]
     return replace(
-        one,
+        first,
         kind="+".join(kinds),
-        multi_valued=one.multi_valued and other.multi_valued,
-        required=one.required or other.required,
-        features=tuple(dict.fromkeys((*one.features, *other.features))),
+        multi_valued=first.multi_valued and other.multi_valued,
+        required=first.required or other.required,
+        features=tuple(dict.fromkeys((*first.features, *other.features))),
     )

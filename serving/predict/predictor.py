@@ -102,9 +102,11 @@ class Predictor:
         self._idle: list[tuple[Pipeline, LookupBuilder]] = []
         self._table = next(iter(spec.tables), "")
         # Whether features that all candidates share can stay unexpanded (model.features.candidates).
-        self._is_flat = len(spec.tables) == 1 and not any(one.is_remembered for one in spec.given)
+        self._is_flat = len(spec.tables) == 1 and not any(
+            feature.is_remembered for feature in spec.given
+        )
         self.depends_on_slate = spec.statistics is not None and spec.statistics.depend_on_slate
-        keys = {name for one in spec.enrichers for name in one.key_features}
+        keys = {name for enricher in spec.enrichers for name in enricher.key_features}
         self._key_fields = {f.name: at for at, f in enumerate(spec.layout.fields) if f.name in keys}
         self._item = None if spec.item is None else spec.layout.field_names.index(spec.item)
 
@@ -348,7 +350,7 @@ class Predictor:
 
         The replica must be ready. Raises the same errors as predict().
         """
-        one = pa.RecordBatch.from_arrays([pa.nulls(1)], names=["\0"])
+        single_row = pa.RecordBatch.from_arrays([pa.nulls(1)], names=["\0"])
         _touch_blas_memory()
         with self._tools() as (model, _):
             prepare_to_serve(model.core)
@@ -356,7 +358,7 @@ class Predictor:
             zero: Column = pa.array([0]).cast(kind)
             columns = [zero] * len(self.fields)
             context = pa.RecordBatch.from_arrays(columns, names=list(self.fields))
-            query = Query(one, context, self._clock.now_us(), synthetic=True)
+            query = Query(single_row, context, self._clock.now_us(), synthetic=True)
             prediction = self.predict(query)
         self.explain(query)
         self.explore(query, Explore(self.default_policy), "")

@@ -82,7 +82,7 @@ class QueryRules:
 def rules_of(spec: FeatureSpec, max_candidates: int, max_ids: int | None) -> QueryRules:
     """Return the rules for requests to a model with these features."""
     also = frozenset(spec.counted_names)
-    histories = frozenset(one.name for one in spec.features if isinstance(one, History))
+    histories = frozenset(feature.name for feature in spec.features if isinstance(feature, History))
     return QueryRules(input_fields(spec), max_candidates, max_ids, also, histories)
 
 
@@ -184,8 +184,8 @@ class _Reader:
         check_columns(len(context))
         size = checked_size(len(candidates), self._max_candidates)
         shared = self._gather([context], shared=True)
-        each = self._gather((candidate.features for candidate in candidates), size=size)
-        return shared, each, size
+        columns = self._gather((candidate.features for candidate in candidates), size=size)
+        return shared, columns, size
 
     def packed(self, packed: pb.PackedFeatures) -> tuple[dict[str, Column], dict[str, Column], int]:
         """Parse a packed request into (context columns, candidate columns, candidate count)."""
@@ -215,7 +215,9 @@ class _Reader:
         if self._ignore_unknown:
             return False
         known = ", ".join(sorted(self._fields))
-        read = [column for column, one in self._fields.items() if name in one.features]
+        read = [
+            column for column, input_field in self._fields.items() if name in input_field.features
+        ]
         instead = (
             f"; it is computed from {' and '.join(read)}, so send that instead" if read else ""
         )

@@ -54,7 +54,7 @@ class Items(NamedTuple):
         """Return a copy with capacity for `tiles` * TILE items. Spare capacity uses no memory until written."""
         shapes = {name: values.shape[1:] for name, values in self.attributes.items()}
         found = _no_items(tiles, self.tiles.shape[1], shapes)
-        old, new = ((*one[:3], *one.attributes.values()) for one in (self, found))
+        old, new = ((*items[:3], *items.attributes.values()) for items in (self, found))
         for before, after in zip(old, new, strict=True):
             after[: len(before)] = before
         return found
@@ -101,7 +101,7 @@ class ItemCatalog:
             places[new] = self._take(count)
             bits = (places[new] + 1).astype(np.uint32)
             self._places.upsert(fids[new], bits.view(np.float32)[:, None], np.zeros_like(bits))
-        attributes = {name: self._fitted(name, one) for name, one in found.attributes.items()}
+        attributes = {name: self._fitted(name, values) for name, values in found.attributes.items()}
         items = self.items
         items.fids[places] = fids
         items.tiles[places // TILE, :, places % TILE] = found.factors

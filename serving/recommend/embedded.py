@@ -83,7 +83,7 @@ class EmbeddingRetriever(Retriever):
         self._listed = shortlist_size(settings, spec)
         self._factoriser = Factoriser(predictor)
         self.keeper = CatalogKeeper(predictor, settings.exact_up_to)
-        [self._item] = (one for one in spec.with_fids if one.name == spec.recommended)
+        [self._item] = (feature for feature in spec.with_fids if feature.name == spec.recommended)
         self._prefix = slot_prefix(self._item.name, self._item.slot)
         self._lock = threading.Lock()
         self._had, self._exposure = HadItems.of(spec), Exposure.of(spec)
@@ -128,8 +128,10 @@ class EmbeddingRetriever(Retriever):
     def _history(self, context: Query, batch: Batch) -> U64:
         """Return all items that a query's user has had, including those that did not fit into its `batch`."""
         spec, found = self._spec, [self._fids(context.session)]
-        own = [one for one in spec.with_fids if one.target == self._item.name]
-        found += [given_items(spec, one, context) for one in own if isinstance(one, History)]
+        own = [feature for feature in spec.with_fids if feature.target == self._item.name]
+        found += [
+            given_items(spec, feature, context) for feature in own if isinstance(feature, History)
+        ]
         batches = [batch]
         if context.session or context.guest or context.histories:
             stored = replace(context, session=(), guest="", histories={})
@@ -140,9 +142,9 @@ class EmbeddingRetriever(Retriever):
             alone = replace(batch, columns=columns)
             guest = replace(stored, guest=context.guest)
             batches.append(with_given_histories(spec, alone, guest, self._predictor.pull))
-        found += [each.columns[one.name].fids for each in batches for one in own]
+        found += [batch.columns[feature.name].fids for batch in batches for feature in own]
         if self._had is not None:
-            found += [self._had.of_user(each, 0, self._predictor.pull) for each in batches]
+            found += [self._had.of_user(batch, 0, self._predictor.pull) for batch in batches]
         return np.unique(np.concatenate(found))
 
     def _similar(self, given: U64) -> tuple[Finder, Callable[[U64], list[str]]]:

@@ -48,8 +48,8 @@ class ItemFactors(NamedTuple):
 
 def attributes_of_items(spec: FeatureSpec) -> dict[str, Feature]:
     """Return the features by which items can be filtered."""
-    own = (one for one in spec.features if one.attribute_of == spec.recommended)
-    return {one.name: one for one in own if not one.is_vector}
+    own = (feature for feature in spec.features if feature.attribute_of == spec.recommended)
+    return {feature.name: feature for feature in own if not feature.is_vector}
 
 
 def remainder_of(feature: str) -> str:
@@ -59,7 +59,10 @@ def remainder_of(feature: str) -> str:
 
 def attribute_names(spec: FeatureSpec) -> list[str]:
     """Return the names of the attribute arrays that the item catalog stores for filtering."""
-    return [*attributes_of_items(spec), *(remainder_of(one.name) for one in spec.filtered_numbers)]
+    return [
+        *attributes_of_items(spec),
+        *(remainder_of(feature.name) for feature in spec.filtered_numbers),
+    ]
 
 
 def attributes_in(predictor: Predictor, batch: Batch) -> dict[str, F64]:
@@ -70,14 +73,14 @@ def attributes_in(predictor: Predictor, batch: Batch) -> dict[str, F64]:
     spec = predictor.spec
     found = {
         name: _values(batch.columns[name])
-        for name, one in attributes_of_items(spec).items()
-        if isinstance(one, FidFeature)
+        for name, feature in attributes_of_items(spec).items()
+        if isinstance(feature, FidFeature)
     }
     for enricher in spec.enrichers:
         if isinstance(enricher, Attributes):
-            for one in enricher.filtered:
-                numbers = enricher.exact(one, batch, predictor.pull)
-                found |= {one.name: numbers.real, remainder_of(one.name): numbers.imag}
+            for feature in enricher.filtered:
+                numbers = enricher.exact(feature, batch, predictor.pull)
+                found |= {feature.name: numbers.real, remainder_of(feature.name): numbers.imag}
     return found
 
 
@@ -134,7 +137,7 @@ class Factoriser:
         own |= {f.name for f in spec.features if isinstance(f, Cross) and own.issuperset(f.of)}
         counted = () if spec.statistics is None else spec.statistics.inputs
         # Use an unknown user's pair statistics. The median would make a rare item look like a favorite.
-        own |= {one.name for one in counted if not one.context}
+        own |= {feature.name for feature in counted if not feature.context}
         own.update(spec.pairs.names if spec.pairs else ())
         self._own = own
         self._own_inputs = np.array([f.name in own for f in spec.dense for _ in f.inputs], np.bool_)
@@ -176,11 +179,13 @@ class Factoriser:
         if not dim:
             return np.empty(0, np.float32)
         # Take central differences along each axis, with and without the context.
-        each = np.arange(4 * dim)
-        inputs = self._inputs(select(context, each * 0), item=each < 0, context=each < 2 * dim)
+        indexes = np.arange(4 * dim)
+        inputs = self._inputs(
+            select(context, indexes * 0), item=indexes < 0, context=indexes < 2 * dim
+        )
         steps = np.eye(dim, self._lead + dim, self._lead, np.float32) * _STEP
         rows, lookup = inputs.rows[table], inputs.lookups[table]
-        inverse = {**lookup.inverse, self.item.name: len(rows) + each % (2 * dim)}
+        inverse = {**lookup.inverse, self.item.name: len(rows) + indexes % (2 * dim)}
         inputs = replace(
             inputs,
             lookups={**inputs.lookups, table: replace(lookup, inverse=inverse)},

@@ -51,21 +51,21 @@ class AttributeFilter(NamedTuple):
 
 def passes(filters: Sequence[AttributeFilter], attributes: Mapping[str, F64], among: Bool) -> Bool:
     """Return a mask of the items in `among` that pass all filters. An unknown number fails any bound."""
-    for one in filters:
-        values: Values = attributes[one.feature]
-        if np.iscomplexobj(one.any_of):
-            values = values + 1j * attributes[remainder_of(one.feature)]
-        if len(one.any_of):
-            among = among & _is_in(values, one.any_of)
-        if len(one.none_of):
-            among = among & ~_is_in(values, one.none_of)
-        if one.is_positive:
+    for condition in filters:
+        values: Values = attributes[condition.feature]
+        if np.iscomplexobj(condition.any_of):
+            values = values + 1j * attributes[remainder_of(condition.feature)]
+        if len(condition.any_of):
+            among = among & _is_in(values, condition.any_of)
+        if len(condition.none_of):
+            among = among & ~_is_in(values, condition.none_of)
+        if condition.is_positive:
             among = among & ~(values <= 0)
         with np.errstate(invalid="ignore"):  # of complex NaN
-            if len(one.at_least):
-                among = among & (values >= one.at_least)
-            if len(one.at_most):
-                among = among & (values <= one.at_most)
+            if len(condition.at_least):
+                among = among & (values >= condition.at_least)
+            if len(condition.at_most):
+                among = among & (values <= condition.at_most)
     return among
 
 
@@ -92,15 +92,15 @@ def filters_of(messages: Sequence[pb.Filter], spec: FeatureSpec) -> list[Attribu
         )
     known = attributes_of_items(spec)
     # Requests refer to features by their column names.
-    by_name = {one.columns[0]: one for one in known.values()} | known
-    for one in messages:
-        if one.feature not in by_name:
+    by_name = {feature.columns[0]: feature for feature in known.values()} | known
+    for message in messages:
+        if message.feature not in by_name:
             raise FeatureValueError(
-                one.feature,
+                message.feature,
                 "cannot be used in a filter; filters accept only categorical, multi_valued and numeric features that "
                 f"set attribute_of: {spec.recommended} ({', '.join(known) or 'the job has none'})",
             )
-    return [_filter(one, by_name[one.feature], spec) for one in messages]
+    return [_filter(message, by_name[message.feature], spec) for message in messages]
 
 
 def availability(settings: RecommendSettings, spec: FeatureSpec) -> list[AttributeFilter]:
@@ -119,17 +119,19 @@ def _filter(message: pb.Filter, feature: Feature, spec: FeatureSpec) -> Attribut
     most = [message.at_most] if message.HasField("at_most") else []
     if not (least or most or message.any_of or message.none_of):
         raise FeatureValueError(message.feature, "the filter is empty; give a value or remove it")
-    if any(isinstance(feature, FidFeature) or math.isnan(one) for one in (*least, *most)):
+    if any(isinstance(feature, FidFeature) or math.isnan(bound) for bound in (*least, *most)):
         raise FeatureValueError(
             message.feature,
             "at_least and at_most work only on numeric features and must not be NaN; use any_of or "
             "none_of to list values instead",
         )
-    given = [np.sort(values_of(feature, one, spec)) for one in (message.any_of, message.none_of)]
+    given = [
+        np.sort(values_of(feature, values, spec)) for values in (message.any_of, message.none_of)
+    ]
     given += [np.array(least), np.array(most)]
     sizes = np.abs(np.concatenate(given).real)
     is_large = ((sizes >= LEAST_ROUNDED) & (sizes <= MOST_ROUNDED)).any()
-    any_of, none_of, at_least, at_most = (one + 0j if is_large else one.real for one in given)
+    any_of, none_of, at_least, at_most = (bound + 0j if is_large else bound.real for bound in given)
     return AttributeFilter(feature.name, any_of, none_of, at_least, at_most)
 
 

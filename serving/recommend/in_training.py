@@ -69,12 +69,14 @@ class TrainingRecommender:
         self._predictor = Predictor(spec, make_model, replica, clock, weights=self._weights)
         self._factoriser = Factoriser(self._predictor)
         self.item = self._factoriser.item.name
-        self._attributes = {one.name for one in spec.features if one.attribute_of == self.item}
-        self._crosses = [one for one in spec.features if isinstance(one, Cross)]
+        self._attributes = {
+            feature.name for feature in spec.features if feature.attribute_of == self.item
+        }
+        self._crosses = [feature for feature in spec.features if isinstance(feature, Cross)]
         self._histories = [
-            one.name
-            for one in spec.features
-            if isinstance(one, History) and one.by not in {self.item, *self._attributes}
+            feature.name
+            for feature in spec.features
+            if isinstance(feature, History) and feature.by not in {self.item, *self._attributes}
         ]
         # Features that have differed within a slate. They describe the item, so no request would have them.
         self._varying: set[str] = set()
@@ -108,7 +110,7 @@ class TrainingRecommender:
 
     def _excluded(self, contexts: Batch, row: int) -> U64:
         """Return the items that the user of one request has had."""
-        seen = (one.name for one in self._spec.with_fids if one.target == self.item)
+        seen = (feature.name for feature in self._spec.with_fids if feature.target == self.item)
         found = [contexts.columns[name].take(np.array([row])).fids for name in seen]
         if self._had is not None:
             found.append(self._had.of_user(contexts, row, self._predictor.pull))
@@ -157,7 +159,7 @@ class TrainingRecommender:
         return Batch(batch.size, self._crossed(columns), dense, batch.event_ts_us)
 
     def _crossed(self, columns: dict[str, FidColumn]) -> dict[str, FidColumn]:
-        return columns | {one.name: one.crossed(columns) for one in self._crosses}
+        return columns | {cross.name: cross.crossed(columns) for cross in self._crosses}
 
     def _varying_in(self, batch: Batch, slates: I64) -> set[str]:
         """Return the features whose values differ between adjacent examples of a slate."""
@@ -168,7 +170,7 @@ class TrainingRecommender:
             if name not in self._histories
         }
         values |= {name: batch.dense[:, span] for name, span in self._spec.layout.spans.items()}
-        return {name for name, one in values.items() if (one[rows] != one[rows + 1]).any()}
+        return {name for name, column in values.items() if (column[rows] != column[rows + 1]).any()}
 
 
 def _sums(column: FidColumn) -> U64:

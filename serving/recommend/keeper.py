@@ -75,7 +75,7 @@ class CatalogKeeper:
         """Create the keeper. By default, the model's factors describe the items."""
         self.replica, self._weights = predictor.replica, predictor.weights
         self._factoriser = items or Factoriser(predictor)
-        self._state_tables = [one.table for one in predictor.spec.enrichers]
+        self._state_tables = [enricher.table for enricher in predictor.spec.enrichers]
         self._exact_up_to = exact_up_to
         self.catalog = ItemCatalog(self._factoriser.dim, attribute_names(predictor.spec))
         self.groups: IvfIndex | None = None
@@ -95,11 +95,11 @@ class CatalogKeeper:
         """Scan the replica for new and changed items, and queue them."""
         item, catalog = self._factoriser.item, self.catalog
         tables = (*name_tables_in(self.replica.stores), item.table)
-        readers = [one for name in tables for one in self.replica.readers(name)]
+        readers = [reader for name in tables for reader in self.replica.readers(name)]
         self._watched = {
-            one: self._watched.get(one) or RowChanges(one, item.slot) for one in readers
+            reader: self._watched.get(reader) or RowChanges(reader, item.slot) for reader in readers
         }
-        fids = np.sort(np.concatenate([one.since_last() for one in self._watched.values()]))
+        fids = np.sort(np.concatenate([changes.since_last() for changes in self._watched.values()]))
         fids = np.delete(fids, np.flatnonzero(fids[1:] == fids[:-1]))
         places, size = catalog.places(fids), len(catalog.items.fids)
         if len(self._waits) < size:
@@ -111,10 +111,10 @@ class CatalogKeeper:
         self._waits[changed] = True
         self._changed.extendleft(_chunks(catalog.items.fids[changed]))
         # An item's attributes may come from another shard than its embedding, and so arrive later.
-        readers += [one for name in self._state_tables for one in self.replica.readers(name)]
+        readers += [reader for name in self._state_tables for reader in self.replica.readers(name)]
         learned = (
             self.replica.version().newest_event_ts_us,
-            [(id(one), one.writes) for one in readers],
+            [(id(reader), reader.writes) for reader in readers],
         )
         if learned != self._learned:
             self._learned, self._stale = learned, size

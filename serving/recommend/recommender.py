@@ -72,7 +72,7 @@ class Recommender:
         self._spec = spec = predictor.spec
         self._most, self._random_share = most, random_share
         self._available = availability(settings, spec)
-        [self._item] = (one for one in spec.with_fids if one.name == spec.recommended)
+        [self._item] = (feature for feature in spec.with_fids if feature.name == spec.recommended)
         model = predictor.make_model()
         self.is_sourced = isinstance(model, Recommending)
         self.retriever: Retriever = (
@@ -169,10 +169,10 @@ def _response(shortlist: Shortlist, selected: Selected, search: Search) -> TopIt
         len(best) - trials,
         search.context.event_ts_us / 1e6,
     )
-    each = zip(outcomes.views.tolist(), outcomes.arrived_s.tolist(), strict=True)
+    pairs = zip(outcomes.views.tolist(), outcomes.arrived_s.tolist(), strict=True)
     logged = {
         SOURCE: top.logged.get(SOURCE, ["model"] * ranked)[:ranked] + ["trial"] * trials,
-        WAIT: [math.nan if views or at_s < 0 else max(now_s - at_s, 0.0) for views, at_s in each],
+        WAIT: [math.nan if views or at_s < 0 else max(now_s - at_s, 0.0) for views, at_s in pairs],
         CATALOG: [top.among] * len(best),
     }
     return top._replace(

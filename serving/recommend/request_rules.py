@@ -38,9 +38,9 @@ def context_of(request: pb.RecommendRequest, rules: QueryRules, now_us: int) -> 
 
 def check_context(request: pb.RecommendRequest, spec: FeatureSpec) -> None:
     """Raise FeatureValueError if the context describes an item. Its impressions would store that as a fact."""
-    for one in spec.features:
-        if spec.recommended in (one.name, one.attribute_of):
-            for column in (column for column in one.columns if column in request.context):
+    for feature in spec.features:
+        if spec.recommended in (feature.name, feature.attribute_of):
+            for column in (column for column in feature.columns if column in request.context):
                 raise FeatureValueError(
                     column,
                     "this feature describes the item to recommend; remove it from the request's context",

@@ -45,15 +45,19 @@ def caps_of(given: Mapping[str, int], spec: FeatureSpec) -> dict[str, int]:
     """Return a request's `max_per` by feature name. Raises FeatureValueError."""
     if not given:
         return {}
-    known = [one for one in attributes_of_items(spec).values() if isinstance(one, FidFeature)]
+    known = [
+        feature for feature in attributes_of_items(spec).values() if isinstance(feature, FidFeature)
+    ]
     # Requests refer to features by their column names.
-    names = {one.columns[0]: one.name for one in known} | {one.name: one.name for one in known}
+    names = {feature.columns[0]: feature.name for feature in known} | {
+        feature.name: feature.name for feature in known
+    }
     for name, most in given.items():
         if name not in names:
             raise FeatureValueError(
                 name,
                 "cannot be used in max_per, which accepts only categorical and multi_valued features that set "
-                f"attribute_of: {spec.recommended} ({', '.join(one.name for one in known) or 'the job has none'})",
+                f"attribute_of: {spec.recommended} ({', '.join(feature.name for feature in known) or 'the job has none'})",
             )
         if not most:
             raise FeatureValueError(name, "max_per is 0; set it to 1 or more, or use a filter")
@@ -72,7 +76,9 @@ class Caps:
         for name in limits.keys() & attributes.keys():
             rows = attributes[name].reshape(len(self._values), -1).tolist()
             for own, row in zip(self._values, rows, strict=True):
-                own.update((name, one) for one in row if one not in (NO_VALUE, MISSING_IDENTITY))
+                own.update(
+                    (name, value) for value in row if value not in (NO_VALUE, MISSING_IDENTITY)
+                )
 
     def narrowed(self, order: I64) -> I64:
         """Return the candidates that fit beside those before them in `order`."""
@@ -80,14 +86,14 @@ class Caps:
             return order
         counts, kept = Counter[tuple[str, float]](), []
         for at in order.tolist():
-            if all(counts[one] < self._limits[one[0]] for one in self._values[at]):
+            if all(counts[key] < self._limits[key[0]] for key in self._values[at]):
                 counts.update(self._values[at])
                 kept.append(at)
         return np.array(kept, np.int64)
 
     def used_up(self, best: I64) -> list[AttributeFilter]:
         """Return filters against the values of which the selected candidates have as many as they may."""
-        counts = Counter(one for at in best.tolist() if self._limits for one in self._values[at])
+        counts = Counter(key for at in best.tolist() if self._limits for key in self._values[at])
         unset, filters = np.empty(0), []
         for name, most in self._limits.items():
             if full := [value for (of, value), n in counts.items() if of == name and n >= most]:

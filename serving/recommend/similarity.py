@@ -66,7 +66,7 @@ def personal_reasons(
     """
     embeddings = embeddings_of(catalog, shown)
     is_personal = embeddings @ user_vector > _LEAST_LIFT
-    reasons = ["for you" if one else POPULAR for one in is_personal.tolist()]
+    reasons = ["for you" if personal else POPULAR for personal in is_personal.tolist()]
     if len(history) and len(shown):
         products = embeddings @ embeddings_of(catalog, history).T
         follow = np.flatnonzero(is_personal & (products.max(axis=1) > 0))

@@ -77,13 +77,13 @@ class SourcedRetriever(Retriever):
         """Create the retriever, which uses `model` exclusively."""
         self._predictor, self._clock = predictor, clock
         self._retrieval = model.retrieval
-        features = {one.name: one for one in predictor.spec.with_fids}
+        features = {feature.name: feature for feature in predictor.spec.with_fids}
         self._user, self._item = features[model.options.user], features[model.options.item]
         self._guest = features[model.options.guest or model.options.user]
         self._schema = pa.schema([(self._item.columns[0], pa.string())])
         self._lock = threading.Lock()
         vectors = next(
-            (one for one in self._retrieval.sources if isinstance(one, NearVectors)), None
+            (source for source in self._retrieval.sources if isinstance(source, NearVectors)), None
         )
         self._filtered = FilteredItems(predictor, vectors, settings.exact_up_to)
         self.keeper = self._filtered.keeper
@@ -269,12 +269,12 @@ class _Listed(Shortlist):
             dict(zip(distinct, names[len(best) :], strict=True)),
             self._served.is_similar,
         )
-        self._chosen, self._sources = names[: len(best)], [one.name for one in sources]
+        self._chosen, self._sources = names[: len(best)], [source.name for source in sources]
         self._reasons = [
-            ("similar to {}" if is_similar and one.relates_items else one.reason).format(
+            ("similar to {}" if is_similar and source.relates_items else source.reason).format(
                 of_causes[cause] or "an earlier item"
             )
-            for one, cause in zip(sources, causes, strict=True)
+            for source, cause in zip(sources, causes, strict=True)
         ]
         return True
 
@@ -316,7 +316,7 @@ class _Listed(Shortlist):
     def _strongest(self, best: I64) -> tuple[list[CandidateSource], list[int]]:
         """Return the source that supports each item most, and the identity of the item that led to it, or 0."""
         sources, supports = self._retrieval.sources, self._found.supports
-        strengths = np.array([one.strength[best] for one in supports])
+        strengths = np.array([support.strength[best] for support in supports])
         if self._served.is_similar:
             strengths[[source.relates_items for source in sources]] *= 1e9
         strongest = strengths.argmax(axis=0).tolist()

@@ -37,7 +37,7 @@ class FilteredItems:
         self, predictor: Predictor, vectors: NearVectors | None, exact_up_to: int | None
     ) -> None:
         self._vectors = vectors
-        self.dim = 0 if vectors is None else sum(one.size for one in vectors.attributes)
+        self.dim = 0 if vectors is None else sum(attribute.size for attribute in vectors.attributes)
         self._predictor, spec = predictor, predictor.spec
         [self.item] = (field for field in spec.layout.fields if field.name == spec.recommended)
         self._unknown = np.full(spec.dense_width, np.nan, np.float32)

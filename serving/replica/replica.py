@@ -179,7 +179,7 @@ class Replica:
     def readers(self, table: str) -> list[RowReader]:
         """Return the current row readers of a table, one per shard."""
         found = (tables.readers[table] for tables in self._published.shards.tables())
-        return [one for one in found if isinstance(one, RowReader)]
+        return [reader for reader in found if isinstance(reader, RowReader)]
 
     def version(self) -> ModelVersion:
         """Return the served model version, which consists of the version of each loaded shard."""

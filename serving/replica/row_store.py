@@ -119,7 +119,7 @@ class ServingTable:
 
     def rules(self) -> row_values.ReadRules:
         """Return the rules for reading missing and expired rows."""
-        admission = AdmissionFilter({one.slot: one.admission for one in self.spec.slots})
+        admission = AdmissionFilter({policy.slot: policy.admission for policy in self.spec.slots})
         policies = slot_policies(self.spec, self.seed, admission)
         return row_values.ReadRules(
             policies.slot_policy,

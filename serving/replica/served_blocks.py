@@ -57,10 +57,12 @@ def replica_of(
 def served_selection(specs: Sequence[ShardSpec], buckets: BucketRange | None = None) -> Selection:
     """Return the tables, optimizer state columns and ID ranges that a replica requests from the shards."""
     columns = {
-        one.name: (one.optimizer.evidence_column(one.state_width),) if one.serves_evidence else ()
+        table.name: (table.optimizer.evidence_column(table.state_width),)
+        if table.serves_evidence
+        else ()
         for spec in specs
-        for one in spec.tables
-        if one.is_served
+        for table in spec.tables
+        if table.is_served
     }
     return Selection(tuple(sorted(columns.items())), buckets or ALL_BUCKETS)
 
@@ -73,10 +75,12 @@ def served_blocks(
 ) -> Callable[[Block], Block]:
     """Return the function that preprocesses each model update before a replica applies it."""
     offsets = [] if make_model is None else Pipeline.of(make_model()).offsets
-    uncertain = {one.name: one for spec in specs for one in spec.tables if one.serves_evidence}
+    uncertain = {
+        table.name: table for spec in specs for table in spec.tables if table.serves_evidence
+    }
     # A store that is followed may not have been migrated yet.
-    widths = {one.name: one.width for spec in specs for one in spec.tables if one.is_state}
-    unserved = {one.name for spec in specs for one in spec.tables if not one.is_served}
+    widths = {table.name: table.width for spec in specs for table in spec.tables if table.is_state}
+    unserved = {table.name for spec in specs for table in spec.tables if not table.is_served}
 
     def served(block: Block) -> Block:
         for stage in offsets:

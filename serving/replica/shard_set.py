@@ -131,12 +131,12 @@ class ShardSet:
     def with_rows_of(self, new: ShardSet) -> ShardSet:
         """Return this set with the rows of the first, loaded shards of `new`, and drop the tables they replace."""
         loaded = _by_end_bucket(new)
-        kept = {end: one for end, one in _by_end_bucket(self).items() if end > max(loaded)}
+        kept = {end: shard for end, shard in _by_end_bucket(self).items() if end > max(loaded)}
         # If the layout stays, each shard reports the version of its rows, so that a mix of versions shows.
         same = new.shards if len(new) == len(self) else (None,) * len(self)
         emptied = tuple(
-            replace(one, tables=TableReaders({}), version=(other or one).version)
-            for one, other in zip(self.present(), same, strict=True)
+            replace(shard, tables=TableReaders({}), version=(other or shard).version)
+            for shard, other in zip(self.present(), same, strict=True)
         )
         return replace(self, shards=emptied, interim=loaded | kept)
 
@@ -199,7 +199,7 @@ def load_shard(
 
 def _by_end_bucket(of: ShardSet) -> dict[int, ReplicaShard]:
     pairs = zip(bucket_ranges(len(of)), of.shards, strict=True)
-    return dict(of.interim) or {own.end: replace(one, dense={}) for own, one in pairs if one}
+    return dict(of.interim) or {own.end: replace(shard, dense={}) for own, shard in pairs if shard}
 
 
 def _dense_of(block: Block) -> dict[str, F32]:

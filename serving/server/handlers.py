@@ -154,37 +154,37 @@ class ModelHandlers:
 
     def register_models(self, models: Collection[ModelHandlers]) -> None:
         """Register all models on this server, so that a request may include any model's input columns."""
-        columns = {name for one in models for name in (*one._rules.fields, *one._rules.also)}  # noqa: SLF001  # of this class
-        histories = frozenset(name for one in models for name in one._rules.histories)  # noqa: SLF001
+        columns = {name for model in models for name in (*model._rules.fields, *model._rules.also)}  # noqa: SLF001  # of this class
+        histories = frozenset(name for model in models for name in model._rules.histories)  # noqa: SLF001
         also = frozenset(columns - self._rules.fields.keys())
         self._rules = replace(self._rules, also=also, histories=histories - also)
-        self._served = ", ".join(repr(one.name) for one in models)
+        self._served = ", ".join(repr(model.name) for model in models)
         self._answers = self._metrics.answers.labels(self.name) if len(models) > 1 else None
         logged, others = self._filled_in(), []
-        for one in models:
-            if not (names := one._filled_in()) <= logged:  # noqa: SLF001
+        for model in models:
+            if not (names := model._filled_in()) <= logged:  # noqa: SLF001
                 logged |= names
-                others.append(one)
+                others.append(model)
         self._others = others
 
     def _filled_in(self) -> set[str]:
         """Return the names of the stateful features that this model logs. A recommender logs none."""
         if self.recommender is not None and self.recommender.is_sourced:
             return set()
-        return {one.name for own in self._predictor.spec.enrichers for one in own.features}
+        return {feature.name for own in self._predictor.spec.enrichers for feature in own.features}
 
     def _features_of_others(self, query: Query | WireRequest) -> Iterator[ServedFeatures]:
         """Yield the features that other models would have filled in, because they train on the impressions too."""
-        for one in self._others:
+        for other in self._others:
             try:
-                batch = one._batch_of(query)  # noqa: SLF001
+                batch = other._batch_of(query)  # noqa: SLF001
             except Exception as error:  # noqa: BLE001  # another model's fault must not fail the request
                 if not self._has_warned:
                     message = "some impressions lack the stateful features of model %s: %s"
-                    logger.warning(message, one.name, error)
+                    logger.warning(message, other.name, error)
                 self._has_warned = True
             else:
-                yield ServedFeatures(one._predictor.spec, batch.columns, batch.dense)  # noqa: SLF001
+                yield ServedFeatures(other._predictor.spec, batch.columns, batch.dense)  # noqa: SLF001
 
     def _batch_of(self, query: Query | WireRequest) -> Batch:
         """Return this model's inputs for a request that another model has parsed."""

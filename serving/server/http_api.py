@@ -132,13 +132,13 @@ def _recommend_message(
         request = build(session=requested.session, guest=requested.guest)
         request.include_had = requested.include_had
     for name, wanted in where.items():
-        one = wanted if isinstance(wanted, plain.Filter) else plain.Filter(any_of=wanted)
+        condition = wanted if isinstance(wanted, plain.Filter) else plain.Filter(any_of=wanted)
         message = request.where.add(
             feature=name,
-            any_of=texts_of(name, one.any_of),
-            none_of=texts_of(name, one.none_of),
+            any_of=texts_of(name, condition.any_of),
+            none_of=texts_of(name, condition.none_of),
         )
-        set_bounds(message, one.at_least, one.at_most)
+        set_bounds(message, condition.at_least, condition.at_most)
     set_shared(request, requested)
     return request
 
@@ -162,8 +162,8 @@ def _prediction(response: pb.PredictResponse) -> dict[str, Any]:
 
 def _version(version: pb.ModelVersion) -> plain.ModelVersion:
     shards = [
-        plain.ShardVersion(one.shard, one.generation, one.epoch, one.event_ts_us)
-        for one in version.shards
+        plain.ShardVersion(shard.shard, shard.generation, shard.epoch, shard.event_ts_us)
+        for shard in version.shards
     ]
     return plain.ModelVersion(version.model, shards)
 
@@ -178,8 +178,10 @@ def _model(response: pb.GetModelResponse) -> plain.ModelResponse:
         version=_version(response.version),
         max_candidates=response.max_candidates,
         features=[
-            plain.Feature(one.name, one.kind, one.multi_valued, one.required, one.size)
-            for one in response.features
+            plain.Feature(
+                feature.name, feature.kind, feature.multi_valued, feature.required, feature.size
+            )
+            for feature in response.features
         ],
-        models=[plain.Arm(one.name, one.label, one.share) for one in response.models],
+        models=[plain.Arm(model.name, model.label, model.share) for model in response.models],
     )

@@ -160,7 +160,7 @@ class ImpressionLog:
         receipt = _receipt_of(caller)
         context, candidates = query.sizes()
         known = (*others, *(() if prediction.known is None else (prediction.known,)))
-        candidates += sum(getattr(one, "nbytes", 0) for one in (*known, *more.values()))
+        candidates += sum(getattr(value, "nbytes", 0) for value in (*known, *more.values()))
         context += len(request_id)
         records = query.size if will_report else shown
         size = candidates + context * records
@@ -215,9 +215,9 @@ class ImpressionLog:
 
     def _discard(self, unused: Iterable[_Responded]) -> None:
         """Drop responses that the client did not use, and count them in the metrics. Requires the lock."""
-        for one in unused:
-            self._bytes -= one.size
-            self._metrics.impressions_unused.inc(self._shown(one.query, one.prediction))
+        for response in unused:
+            self._bytes -= response.size
+            self._metrics.impressions_unused.inc(self._shown(response.query, response.prediction))
 
     def _release_overdue(self) -> None:
         with self._counting:
@@ -229,10 +229,12 @@ class ImpressionLog:
                 or excess_bytes > 0
                 or self._closed.is_set()
             ):
-                one = held.take_oldest()
-                excess_bytes -= one.size
-                self._waiting.append(one)
-                self._metrics.impressions_unconfirmed.inc(self._shown(one.query, one.prediction))
+                response = held.take_oldest()
+                excess_bytes -= response.size
+                self._waiting.append(response)
+                self._metrics.impressions_unconfirmed.inc(
+                    self._shown(response.query, response.prediction)
+                )
 
     def _run(self) -> None:
         is_busy = False
@@ -250,10 +252,10 @@ class ImpressionLog:
                 responded = [self._waiting.popleft() for _ in range(count)]
                 self._write_all(responded)
                 with self._counting:
-                    self._bytes -= sum(one.size for one in responded)
+                    self._bytes -= sum(response.size for response in responded)
 
     def _write_all(self, responded: Sequence[_Responded]) -> None:
-        left = sum(one.records for one in responded)
+        left = sum(response.records for response in responded)
         try:
             self._check_slates(responded)
             for records in impressions(responded, self._settings):
@@ -270,7 +272,7 @@ class ImpressionLog:
         statistics = known.spec.statistics if known and self._settings.infers_slates else None
         if statistics is None or len(sizes) >= _CHECKED_REQUESTS:
             return
-        sizes += [one.query.size for one in responded]
+        sizes += [response.query.size for response in responded]
         has_slates = np.mean(sizes) >= LEAST_MEAN_SIZE
         if len(sizes) >= _CHECKED_REQUESTS and has_slates != statistics.depend_on_slate:
             logger.warning(
@@ -318,23 +320,28 @@ def impressions(
 ) -> Iterator[pa.RecordBatch]:
     """Yield a record for each shown candidate, best first, batching requests that have the same columns."""
     alike: dict[tuple[object, ...], list[_Responded]] = defaultdict(list)
-    for one in responded:
-        explores, specs = one.prediction.slate is not None, (id(own.spec) for own in one.known)
-        kind = explores, one.will_report, *specs, *one.more
-        query = one.query
+    for response in responded:
+        explores, specs = (
+            response.prediction.slate is not None,
+            (id(own.spec) for own in response.known),
+        )
+        kind = explores, response.will_report, *specs, *response.more
+        query = response.query
         if isinstance(query, WireRequest):
-            alike[query.columns, kind].append(one)
+            alike[query.columns, kind].append(response)
         else:
-            alike[query.context.schema, query.candidates.schema, kind].append(one)
+            alike[query.context.schema, query.candidates.schema, kind].append(response)
     for several in alike.values():
         yield _batch(several, settings)
 
 
 def _batch(responded: Sequence[_Responded], settings: ImpressionSettings) -> pa.RecordBatch:
-    sizes = np.array([one.query.size for one in responded])
-    scores = np.concatenate([one.prediction.probabilities for one in responded])
+    sizes = np.array([response.query.size for response in responded])
+    scores = np.concatenate([response.prediction.probabilities for response in responded])
     firsts = np.cumsum(sizes) - sizes
-    slates = [one.prediction.slate for one in responded if one.prediction.slate is not None]
+    slates = [
+        response.prediction.slate for response in responded if response.prediction.slate is not None
+    ]
     if slates:
         places = np.array([len(slate.candidates) for slate in slates])
         of = np.repeat(np.arange(len(slates)), places)
@@ -343,7 +350,10 @@ def _batch(responded: Sequence[_Responded], settings: ImpressionSettings) -> pa.
     else:
         # Sort by request, then by descending score. Ties go to the earlier candidate.
         requests = np.repeat(np.arange(len(responded)), sizes)
-        is_ordered = [isinstance(one.query, Query) and one.query.is_ordered for one in responded]
+        is_ordered = [
+            isinstance(response.query, Query) and response.query.is_ordered
+            for response in responded
+        ]
         order = np.lexsort((np.where(np.array(is_ordered)[requests], 0, -scores), requests))
         ranks = np.arange(len(order)) - firsts[requests]
         if settings.top is not None:
@@ -364,24 +374,26 @@ def _batch(responded: Sequence[_Responded], settings: ImpressionSettings) -> pa.
         chosen = {name: take(pa.array(values), at) for name, values in chosen.items()}
         chosen[PLANNED] = chosen[POSITION].fill_null(-1)
         of, order = np.repeat(np.arange(len(responded)), sizes), np.arange(len(scores))
-    columns: dict[str, Any] = _given([one.query for one in responded], of, order, firsts)
-    for known in zip(*(one.known for one in responded), strict=True):
+    columns: dict[str, Any] = _given([response.query for response in responded], of, order, firsts)
+    for known in zip(*(response.known for response in responded), strict=True):
         # Log the values that the model saw, which were computed over all candidates, shown or not.
         served = ServedFeatures.selected(known, order).columns()
         replaced = {member for name in served for member in members_of(name)}
-        columns = {name: one for name, one in columns.items() if name not in replaced} | served
+        columns = {
+            name: column for name, column in columns.items() if name not in replaced
+        } | served
     for name in responded[0].more:
-        values = np.concatenate([one.more[name] for one in responded])[order]
+        values = np.concatenate([response.more[name] for response in responded])[order]
         columns[name] = pack(values) if values.ndim > 1 else pa.array(values, from_pandas=True)
     items = columns.get(settings.item) if settings.item is not None else order - firsts[of]
     mine = {
-        REQUEST: take(pa.array([one.request_id for one in responded]), of),
+        REQUEST: take(pa.array([response.request_id for response in responded]), of),
         ITEM: pa.nulls(len(of)) if items is None else items,
         POSITION: chosen.pop(POSITION),
-        SHOWN_AT: np.array([one.query.event_ts_us for one in responded])[of],
+        SHOWN_AT: np.array([response.query.event_ts_us for response in responded])[of],
         SCORE: scores[order].astype(np.float64),
-        MODEL: take(pa.array([one.prediction.model for one in responded]), of),
-        VERSION: take(pa.array([_reported(one.prediction) for one in responded]), of),
+        MODEL: take(pa.array([response.prediction.model for response in responded]), of),
+        VERSION: take(pa.array([_reported(response.prediction) for response in responded]), of),
         **chosen,
     }
     if settings.has_random_share:
@@ -399,9 +411,9 @@ def _given(
     queries: Sequence[Query | WireRequest], of: I64, order: I64, firsts: I64
 ) -> dict[str, Column]:
     """Return the values that the requests gave, for the candidates `order` of the requests `of`."""
-    if parsed := [one for one in queries if isinstance(one, WireRequest)]:
+    if parsed := [query for query in queries if isinstance(query, WireRequest)]:
         return columns_of(parsed, of, order - firsts[of])
-    own = [one for one in queries if isinstance(one, Query)]
+    own = [query for query in queries if isinstance(query, Query)]
     columns = {}
     for parts, rows in ([q.context for q in own], of), ([q.candidates for q in own], order):
         whole = pa.Table.from_batches(parts)
@@ -414,4 +426,4 @@ def _given(
 
 def _reported(prediction: Prediction) -> str:
     """Format the model version as one `generation.epoch` (fencing token, version) pair per shard."""
-    return " ".join(f"{one.generation}.{one.epoch}" for one in prediction.version.shards)
+    return " ".join(f"{shard.generation}.{shard.epoch}" for shard in prediction.version.shards)

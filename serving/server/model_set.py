@@ -83,18 +83,18 @@ class ModelSet:
             added = {model.name: model.added for model in wanted.followed}
             gone = [
                 self._followed.pop(name)
-                for name, one in list(self._followed.items())
-                if added.get(name) != one.wanted.added
+                for name, model in list(self._followed.items())
+                if added.get(name) != model.wanted.added
             ]
-            for one in self._followed.values():
-                self._hold(one)
+            for model in self._followed.values():
+                self._hold(model)
             new = [model for model in wanted.followed if model.name not in self._followed]
             self._followed.update((model.name, self._follow(model)) for model in new)
             self._switch()
         # Removed models get no new requests, but requests in flight can still read their rows.
-        for one in gone:
-            if one.replication is not None:
-                threading.Thread(target=one.replication.stop, daemon=True).start()
+        for model in gone:
+            if model.replication is not None:
+                threading.Thread(target=model.replication.stop, daemon=True).start()
         self._on_change()
 
     def report(self) -> ModelsReport:
@@ -102,21 +102,21 @@ class ModelSet:
             wanted, live, followed = self._wanted, self._split.live, [*self._followed.values()]
         answers = self._server.metrics.answers_by_model()
         statuses = [status_of(self._own, answers.get(self._own.name, 0))]
-        for one in followed:
-            fault = one.fault or (None if one.replication is None else one.replication.fault)
-            fault = one.predictor.replica.describe_fault(fault)
-            status = status_of(one.predictor, answers.get(one.predictor.name, 0))
+        for model in followed:
+            fault = model.fault or (None if model.replication is None else model.replication.fault)
+            fault = model.predictor.replica.describe_fault(fault)
+            status = status_of(model.predictor, answers.get(model.predictor.name, 0))
             # A model is ready only after its warm-up prediction.
-            statuses.append(replace(status, ready=bool(one.answers), fault=fault))
+            statuses.append(replace(status, ready=bool(model.answers), fault=fault))
         return ModelsReport(wanted.version, live, tuple(statuses))
 
     def stop(self) -> None:
         """Stop reading updates from other jobs' checkpoint stores. Their models remain readable."""
         with self._changing:
             followed = [*self._followed.values()]
-        for one in followed:
-            if one.replication is not None:
-                one.replication.stop()
+        for model in followed:
+            if model.replication is not None:
+                model.replication.stop()
 
     def _follow(self, model: FollowedModel) -> _Followed:
         replica = replica_of(model.specs, self._clock, make_model=model.make_model)
@@ -136,31 +136,31 @@ class ModelSet:
         followed.replication.start()
         return followed
 
-    def _hold(self, one: _Followed) -> None:
+    def _hold(self, model: _Followed) -> None:
         held = self._wanted.held
-        if one.replication is not None:
-            checkpoint = None if held is None else held.get(one.wanted.name)
-            one.replication.turn_to(publishing=held is None, checkpoint=checkpoint)
+        if model.replication is not None:
+            checkpoint = None if held is None else held.get(model.wanted.name)
+            model.replication.turn_to(publishing=held is None, checkpoint=checkpoint)
 
-    def _prepare(self, one: _Followed) -> None:
+    def _prepare(self, model: _Followed) -> None:
         """Warm up a fully loaded model and start serving it. Runs in the model's replication thread."""
         answers = None
         try:
-            answers = self._server.prepare(one.predictor)
+            answers = self._server.prepare(model.predictor)
         except Exception as error:
             logger.exception(
-                "model %s failed its warm-up prediction and will get no requests", one.wanted.name
+                "model %s failed its warm-up prediction and will get no requests", model.wanted.name
             )
-            one.fault = f"the model cannot predict: {error}"
+            model.fault = f"the model cannot predict: {error}"
         with self._changing:
-            one.answers = answers
+            model.answers = answers
             self._switch()
         self._on_change()
 
     def _switch(self) -> None:
         """Make the server use the desired models that are ready."""
         wanted = self._wanted
-        ready = [one.answers for one in self._followed.values() if one.answers is not None]
+        ready = [model.answers for model in self._followed.values() if model.answers is not None]
         names = {self._own.name, *(model.name for model in ready)}
         live = wanted.live if wanted.live in names else self._own.name
         shares = {

@@ -29,12 +29,12 @@ class _Models(NamedTuple):
     def find(self, requested: str) -> ModelHandlers | None:
         """Find a model by name, fingerprint or alias, in that order. Return None unless exactly one matches."""
         models = self.by_name.values()
-        found = [one for one in models if one.name == requested]
-        found = found or [one for one in models if one.fingerprint == requested]
+        found = [model for model in models if model.name == requested]
+        found = found or [model for model in models if model.fingerprint == requested]
         if not found and requested == LIVE:
             found = [self.live]
         if not found and requested == CANDIDATE:
-            found = [one for one in models if one is not self.live]
+            found = [model for model in models if model is not self.live]
         return found[0] if len(found) == 1 else None
 
 

@@ -147,7 +147,7 @@ class PredictServer(ModelServer):
         """
         others = list(others)
         self.router.serve(others, split)
-        replicas = {one.name: one.replica for one in (self._own, *others)}
+        replicas = {model.name: model.replica for model in (self._own, *others)}
         self.metrics.live = replicas[split.live]
 
     def stop(self, grace_s: float | None = None) -> bool:

@@ -91,7 +91,7 @@ class ReceiptsService:
     def __init__(self, impressions: ImpressionLog | None, tokens: Sequence[TokenSource]) -> None:
         """Create the service, using the tokens without rate limits. Raises SpecError for a bad token file."""
         self._impressions = impressions
-        unlimited = [replace(one, calls_per_s=None) for one in tokens]
+        unlimited = [replace(token, calls_per_s=None) for token in tokens]
         self._tokens = Tokens(unlimited, SystemClock()) if tokens else None
 
     def register(self, server: grpc.Server) -> None:

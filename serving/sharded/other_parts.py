@@ -54,7 +54,7 @@ class OtherParts:
         """
         self.held = held
         self._parts = tuple(parts)
-        self._own = next((at for at, one in enumerate(self._parts) if one is None), None)
+        self._own = next((at for at, part in enumerate(self._parts) if part is None), None)
         self._map = even_shard_map(len(self._parts))
         self._rule = rule
         self._last: tuple[tuple[ModelVersion, ...], ModelVersion] | None = None
@@ -66,7 +66,7 @@ class OtherParts:
         requested = []
         for part, client in enumerate(self._parts):
             if client is not None:
-                there = {name: one.fids[one.of(part)] for name, one in routes.items()}
+                there = {name: route.fids[route.of(part)] for name, route in routes.items()}
                 there = {name: wanted for name, wanted in there.items() if wanted.size}
                 if there:
                     requested.append((part, client, there, client.begin(there)))

@@ -98,9 +98,11 @@ def oldest(versions: Sequence[ModelVersion]) -> ModelVersion:
     """
     first = versions[0]
     if len({len(version.shards) for version in versions}) > 1:
-        return min(versions, key=lambda one: min((s.sealed_us for s in one.shards), default=0))
+        return min(
+            versions, key=lambda version: min((s.sealed_us for s in version.shards), default=0)
+        )
     shards = tuple(
-        min(same, key=_age) for same in zip(*(one.shards for one in versions), strict=True)
+        min(same, key=_age) for same in zip(*(version.shards for version in versions), strict=True)
     )
     return first if shards == first.shards else type(first)(first.model, shards)
 

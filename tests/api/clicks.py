@@ -18,9 +18,9 @@ def clicks(rows=6_000, seed=0):
     return pa.table(
         {
             "user": user,
-            "item": [f"item-{one}" for one in item],
+            "item": [f"item-{number}" for number in item],
             "price": price,
-            "tags": [[f"t{one % 3}", f"t{one % 7}"] for one in item],
+            "tags": [[f"t{number % 3}", f"t{number % 7}"] for number in item],
             "slate": np.arange(rows) // 4 + seed * rows,
             "ts": BEGIN_S + (np.arange(rows) // 4 + seed * rows) * 20,
             "click": (random.random(rows) < 1 / (1 + np.exp(-logit))).astype(np.int8),

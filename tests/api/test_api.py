@@ -68,13 +68,13 @@ def test_a_job_learns_from_given_events_with_a_feature_of_its_own() -> None:
 def test_a_generator_without_end_is_learned_while_the_model_answers() -> None:
     with trilith.Job(JOB).serve(purchases(None)) as loop:
         loop.wait_for(examples=500)
-        things: list[dict[str, FeatureValue]] = [
+        items: list[dict[str, FeatureValue]] = [
             {"price": 15, "category": "lamp"},
             {"price": 5, "category": "lamp"},
         ]
         liked = other = shared = 0.0
         while not (liked > 0.5 > other and abs(shared - liked) < 0.05):  # it learns meanwhile
-            liked, other = loop.predict({}, things, timeout_s=60).probabilities
+            liked, other = loop.predict({}, items, timeout_s=60).probabilities
             [shared] = loop.predict(
                 {"category": "lamp"}, [{"price": "15"}], timeout_s=60
             ).probabilities
@@ -115,8 +115,8 @@ def test_the_program_in_the_docs_runs(tmp_path: Path) -> None:
 
 
 def test_the_examples_in_the_docstrings_run() -> None:
-    docstrings = [one.__doc__ or "" for one in (trilith.Job, trilith.Loop, trilith.Client)]
-    assert all(">>>" in one for one in docstrings)
+    docstrings = [cls.__doc__ or "" for cls in (trilith.Job, trilith.Loop, trilith.Client)]
+    assert all(">>>" in docstring for docstring in docstrings)
     examples = doctest.DocTestParser().get_doctest(
         "\n\n".join(docstrings), {"trilith": trilith}, "trilith", None, None
     )

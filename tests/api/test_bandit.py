@@ -20,7 +20,7 @@ from trilith.serving.predict.query import Query
 pytestmark = [pytest.mark.system, pytest.mark.quick]
 
 BANDIT = {"item": "item"}
-ITEMS = [{"item": one} for one in range(3)]
+ITEMS = [{"item": item} for item in range(3)]
 
 
 def visits(n, seed=1):
@@ -56,7 +56,9 @@ def test_it_learns_a_numeric_context_from_its_own_choices(loss):
             clicks.append(int(item == int(3 * share)))
             shown.append(context | {"item": item, "click": clicks[-1]})
         if loss != "logistic":
-            shown = [one | {"click": 0} for one in shown] + [one for one in shown if one["click"]]
+            shown = [record | {"click": 0} for record in shown] + [
+                record for record in shown if record["click"]
+            ]
         model.partial_fit(shown)
     assert np.mean(clicks[-150:]) > 0.8
 
@@ -65,8 +67,8 @@ def test_an_item_is_less_certain_in_a_context_that_has_not_seen_it():
     log = {"device": ["web"] * 400, "item": [0] * 400, "click": [0, 1] * 200}
     model, bound = trilith.Model(label="click", bandit=BANDIT).fit(log), trilith.Ucb()
     seen, unseen = (
-        model.choose({"device": one}, ITEMS[:1], explore=trilith.Explore(bound))
-        for one in ("web", "phone")
+        model.choose({"device": device}, ITEMS[:1], explore=trilith.Explore(bound))
+        for device in ("web", "phone")
     )
     assert unseen.scores - unseen.greedy_scores > 2 * (seen.scores - seen.greedy_scores)
 
@@ -89,7 +91,7 @@ def test_a_new_item_borrows_from_its_attributes(entry, values):
         for user, item in np.random.default_rng(1).integers([2, 60], size=(600, 2)).tolist()
     ]
     model = trilith.Model(label="click", features=features, bandit=BANDIT | listed).fit(log)
-    new = [{"user": user, "item": 99, "trait": one} for user in (0, 1) for one in values]
+    new = [{"user": user, "item": 99, "trait": value} for user in (0, 1) for value in values]
     np.testing.assert_allclose(model.predict(new), [1, 0, 0, 1], atol=0.25)
 
 
@@ -98,10 +100,10 @@ def test_shards_and_restarts_do_not_change_the_model(tmp_path):
     model.save(tmp_path / "saved")
     sharded = trilith.Model(label="click", bandit=BANDIT, shards=3).fit(visits(600))
     copies = [sharded, trilith.load(tmp_path / "saved"), pickle.loads(pickle.dumps(model))]  # noqa: S301
-    for one in model, *copies:
-        one.partial_fit(visits(100, 2)).learn_one({"income": 5.0, "item": 0}, 1)
-    for one in copies:
-        np.testing.assert_array_equal(one.predict(visits(50, 3)), model.predict(visits(50, 3)))
+    for variant in model, *copies:
+        variant.partial_fit(visits(100, 2)).learn_one({"income": 5.0, "item": 0}, 1)
+    for variant in copies:
+        np.testing.assert_array_equal(variant.predict(visits(50, 3)), model.predict(visits(50, 3)))
 
 
 def test_it_works_with_statistics_histories_calibration_and_recommend():
@@ -173,8 +175,8 @@ def test_crosses_and_heads_inherit_expiry_and_admission(tmp_path):
     ]
     keys = job_keys(features=features, event_time={"records_per_s": 1})
     plan = configure(job_of(keys, tmp_path))
-    slots = {one.slot: one for table in plan.shards[0].tables for one in table.slots}
-    user, item, head, cross = (slots[one.slot] for one in plan.examples.features.with_fids)
+    slots = {policy.slot: policy for table in plan.shards[0].tables for policy in table.slots}
+    user, item, head, cross = (slots[feature.slot] for feature in plan.examples.features.with_fids)
     assert len(slots) == 4
     assert (head.ttl_s, head.admission) == (7_200, item.admission)
     assert (cross.ttl_s, cross.admission) == (3_600, user.admission)

@@ -16,7 +16,7 @@ MODELS = {
 
 def threads():
     """Return the thread count of numpy's BLAS. Other packages, such as Faiss, bring their own."""
-    [own] = (one for one in threadpool_info() if "/numpy" in one["filepath"])
+    [own] = (pool for pool in threadpool_info() if "/numpy" in pool["filepath"])
     return own["num_threads"]
 
 

@@ -93,8 +93,8 @@ def test_a_model_its_copies_and_its_server_choose_the_same_slates(keys, tmp_path
             context = CONTEXT | {"position": 7}
             found = client.predict(context, ITEMS, places=3, request_id=str(at), explore=explore)
             assert_same(found.slate, slate)
-            for one in copies:
-                assert_same(one.choose(CONTEXT, ITEMS, 3, at, explore), slate)
+            for clone in copies:
+                assert_same(clone.choose(CONTEXT, ITEMS, 3, at, explore), slate)
     assert {slate.is_random for slate in expected} == {False, True}
     assert [row["served_randomly"] for row in rows if row["request_id"] == "plain"] == [None] * 12
     for at, slate in enumerate(expected):
@@ -126,7 +126,7 @@ def test_every_client_can_ask_for_places_and_explore_recommendations(tmp_path):
         assert_same(found.slate, again.slate)
         assert post("recommend", k=3, explore={}, exclude=[9])["items"] == [*expected.items]
         chosen = [
-            one["candidate"] for one in post("predict", candidates=ITEMS, places=3)["choices"]
+            choice["candidate"] for choice in post("predict", candidates=ITEMS, places=3)["choices"]
         ]
         assert chosen == model.choose(CONTEXT, ITEMS, 3, "r").candidates.tolist()
         for line in (
@@ -152,7 +152,7 @@ def test_a_model_without_uncertainty_shows_its_best_predictions(label):
     model = new("deepfm", label=label, serve={}).fit(
         data | {"stars": data["item"], "buy": 1 - data["click"]}
     )
-    scores = model.predict([CONTEXT | one for one in ITEMS]).reshape(12, -1)[:, 0]
+    scores = model.predict([CONTEXT | item for item in ITEMS]).reshape(12, -1)[:, 0]
     slate = model.choose(CONTEXT, ITEMS, places=3)
     assert slate.candidates.tolist() == np.argsort(-scores)[:3].tolist()
     assert slate.scores == pytest.approx(scores[slate.candidates], rel=1e-4)

@@ -133,8 +133,8 @@ def test_sampled_negatives_shrink_toward_the_rate_of_the_whole_stream():
 
 
 def test_each_label_has_its_own_floor():
-    each = metrics_by_label(metrics_of(fitted(table(), "deepfm", ["easy", "y"])))
-    assert each["easy"].shrunk == 0 < each["y"].shrunk
+    by_label = metrics_by_label(metrics_of(fitted(table(), "deepfm", ["easy", "y"])))
+    assert by_label["easy"].shrunk == 0 < by_label["y"].shrunk
 
 
 def test_the_guard_sees_the_predictions_without_the_floor():

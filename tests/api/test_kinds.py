@@ -16,13 +16,13 @@ pytestmark = [pytest.mark.system, pytest.mark.quick]
 ROWS = 2_000
 LOG = clicks(ROWS).drop_columns(["tags", "slate"]).to_pydict()
 USUAL = {"user": "categorical", "item": "categorical", "price": "numeric"}
-ITEM = np.array([int(one[5:]) for one in LOG["item"]])
+ITEM = np.array([int(item[5:]) for item in LOG["item"]])
 NOISE = np.random.default_rng(1).integers(0, 90, ROWS)
 TIMES = np.array(LOG["ts"], "M8[s]")
 
 
 def kinds(model):
-    return {one["name"]: one["kind"] for one in model.settings["features"]}
+    return {feature["name"]: feature["kind"] for feature in model.settings["features"]}
 
 
 def warns(pattern):
@@ -30,7 +30,7 @@ def warns(pattern):
 
 
 def test_a_table_its_files_and_init_get_the_same_kinds(tmp_path):
-    genres = [f"g{one % 3}|g{one % 7}" for one in ITEM]
+    genres = [f"g{item % 3}|g{item % 7}" for item in ITEM]
     table = pa.table(LOG | {"x1": 1.0 * ITEM, "age": NOISE, "genres": genres})
     expected = USUAL | {"x1": "categorical", "age": "numeric", "genres": "multi_valued"}
     files = [str(tmp_path / "a.parquet"), str(tmp_path / "a.csv")]
@@ -41,7 +41,7 @@ def test_a_table_its_files_and_init_get_the_same_kinds(tmp_path):
             assert kinds(model_of(features=None).fit(data)) == expected
     for file in files:
         drafted = draft_job(file, Options(label="click")).features
-        assert {one.entry["name"]: one.entry["kind"] for one in drafted} == expected
+        assert {feature.entry["name"]: feature.entry["kind"] for feature in drafted} == expected
 
 
 @pytest.mark.parametrize(

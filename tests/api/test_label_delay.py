@@ -35,10 +35,10 @@ def test_a_saved_model_goes_on_with_its_delay(tmp_path):
     model = model_of(known_at="known").fit(log.slice(0, 2_000))
     model.save(tmp_path)
     loaded = trilith.load(tmp_path)
-    for one in (model, loaded):
-        one.partial_fit(log.slice(2_000))
+    for variant in (model, loaded):
+        variant.partial_fit(log.slice(2_000))
         with pytest.warns(trilith.DataWarning, match="learn_one trains at once"):
-            one.learn_one({"user_id": 1, "item_id": 2, "ts": log["ts"][-1].as_py()}, 1)
+            variant.learn_one({"user_id": 1, "item_id": 2, "ts": log["ts"][-1].as_py()}, 1)
     assert loaded.metrics["examples"] == len(log) + 1
     assert loaded.metrics == model.metrics
     assert np.array_equal(loaded.predict(log), model.predict(log))

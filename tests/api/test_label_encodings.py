@@ -137,7 +137,7 @@ def test_bad_cells_leave_amounts_numeric_as_in_init(cell, every, skipped, tmp_pa
     table, file = pa.table(log(0, 1) | {"basket": amounts}), str(tmp_path / "a.csv")
     pyarrow.csv.write_csv(table, file)
     draft = draft_job(file, Options())
-    assert {each.entry["name"]: each.entry["kind"] for each in draft.features}[
+    assert {feature.entry["name"]: feature.entry["kind"] for feature in draft.features}[
         "basket"
     ] == "numeric"
     for data in (table, file):
@@ -145,7 +145,7 @@ def test_bad_cells_leave_amounts_numeric_as_in_init(cell, every, skipped, tmp_pa
         assert model.settings["features"][1] == {"name": "basket", "kind": "numeric"}
         assert model.settings.get("missing") == draft.sections.get("missing")
         assert model.metrics["examples"] == ROWS - skipped
-    assert ["is not a number" in str(each.message) for each in recwarn] == [True] * skipped
+    assert ["is not a number" in str(warning.message) for warning in recwarn] == [True] * skipped
 
 
 def test_a_closed_loop_accepts_the_joiners_0_after_training_on_minus_one(tmp_path):

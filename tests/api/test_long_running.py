@@ -73,8 +73,8 @@ def test_an_interruption_loses_no_single_record(kind):
     first, second = clicks(2, seed=1).to_pylist()
     with ctrl_c_in_push(0), pytest.raises(KeyboardInterrupt):
         model.learn_one(first) or model.digest()
-    for one, record in ((model, second), (whole, first), (whole, second)):
-        one.learn_one(record)
+    for learner, record in ((model, second), (whole, first), (whole, second)):
+        learner.learn_one(record)
     assert (model.digest(), model.metrics["examples"]) == (whole.digest(), 102)
 
 

@@ -62,7 +62,7 @@ def test_every_container_gives_the_same_model(tmp_path):
 def test_kinds_come_from_the_types():
     table = clicks(80).append_column("image", [[[0.5, 1.0, 2.0]] * 80])
     model = trilith.Model("deepfm", label="click", time="ts").fit(table)
-    assert {one["name"]: one["kind"] for one in model.settings["features"]} == {
+    assert {feature["name"]: feature["kind"] for feature in model.settings["features"]} == {
         **dict.fromkeys(["user", "item", "slate"], "categorical"),
         "price": "numeric",
         "tags": "multi_valued",
@@ -185,10 +185,10 @@ def test_mistakes_get_an_error_that_says_what_to_change(call, error, message):
 def test_embeddings_have_the_original_ids(ids, tmp_path):
     model = trilith.Model(label="y", dim=3).fit({"item": [*ids, None] * 9, "y": [1, 0, 0, 0] * 9})
     model.save(tmp_path)
-    for each in (model, copy.deepcopy(model), trilith.load(tmp_path)):
-        found = {one["id"]: one for one in each.embeddings("item").to_pylist()}
+    for variant in (model, copy.deepcopy(model), trilith.load(tmp_path)):
+        found = {row["id"]: row for row in variant.embeddings("item").to_pylist()}
         assert sorted(found) == sorted(ids)
-        assert max(found, key=lambda one: found[one]["weight"]) == ids[0]
+        assert max(found, key=lambda key: found[key]["weight"]) == ids[0]
         assert len(found[ids[0]]["embedding"]) == 3
 
 
@@ -196,7 +196,7 @@ def test_embeddings_list_the_values_of_lists_and_leave_out_expired_ids():
     table = clicks()
     features = {"item": {"ttl": "1m"}, "tags": {}}
     model = model_of(features=features).fit(table)
-    assert model.embeddings("tags")["id"].to_pylist() == [f"t{one}" for one in range(7)]
+    assert model.embeddings("tags")["id"].to_pylist() == [f"t{number}" for number in range(7)]
     model.partial_fit({"item": ["late"], "tags": [[]], "click": [1], "ts": [BEGIN_S + 86_400]})
     assert model.embeddings("item")["id"].to_pylist() == ["late"]
 

@@ -88,7 +88,9 @@ class ModelMachine(RuleBasedStateMachine):
         with warnings.catch_warnings(record=True) as caught:
             warnings.simplefilter("always", trilith.DataWarning)
             self.model.save(self.folder)
-        messages = [str(one.message) for one in caught if one.category is trilith.DataWarning]
+        messages = [
+            str(warning.message) for warning in caught if warning.category is trilith.DataWarning
+        ]
         if self.saved[:1] == self.rows[:1] and {*self.saved} - {*self.rows}:
             _, file, _, snapshot, _ = messages.pop().split("'")
             self.assert_holds(trilith.load(file, checkpoint=snapshot), self.saved)

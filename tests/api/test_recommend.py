@@ -51,7 +51,7 @@ def log():
 
 def trained(kind, history=READ):
     if kind == "recommender":
-        return trilith.Model(kind, time="ts").fit([one for one in log() if one["click"]])
+        return trilith.Model(kind, time="ts").fit([record for record in log() if record["click"]])
     keys = {"features": ["user", "item", history], "serve": {"recommend": {"item": "item"}}}
     return trilith.Model(kind, label="click", time="ts", **keys).fit(log())
 
@@ -210,7 +210,7 @@ def test_predict_takes_a_history_by_its_name_or_points_to_recommend(model, serve
 
 
 def test_wrong_calls_are_told_what_to_change():
-    rows = [one for one in log()[:50] if one["click"]]
+    rows = [record for record in log()[:50] if record["click"]]
     model = trilith.Model("recommender")
     with pytest.raises(trilith.NotFittedError, match="recommend needs a trained model"):
         model.recommend("ada")

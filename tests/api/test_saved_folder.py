@@ -33,11 +33,11 @@ def with_code(tmp_path, monkeypatch):
 
 
 def contents(folder):
-    return {one: one.read_bytes() for one in folder.rglob("*") if one.is_file()}
+    return {path: path.read_bytes() for path in folder.rglob("*") if path.is_file()}
 
 
 def checkpoints(folder):
-    return {one.name for one in folder.rglob("*.commit")}
+    return {path.name for path in folder.rglob("*.commit")}
 
 
 def train_as_a_job(folder):
@@ -86,7 +86,7 @@ def test_only_ids_that_save_wrote_are_read_or_deleted(model, tmp_path):
     pq.write_table(pa.table({"id": ["a"]}), tmp_path / "ids/user.parquet")
     assert trilith.load(tmp_path).embeddings("user").equals(model.embeddings("user"))
     model_of(features=["user"]).fit(clicks(200)).save(tmp_path)
-    assert [one.name for one in (tmp_path / "ids").iterdir()] == ["user.parquet"]
+    assert [path.name for path in (tmp_path / "ids").iterdir()] == ["user.parquet"]
 
 
 def test_no_ids_are_deleted_from_a_folder_without_a_record(model, tmp_path):
@@ -138,7 +138,7 @@ def test_added_keys_stay_and_their_variables_are_not_expanded(model, tmp_path, m
     copy.deepcopy(loaded).save(tmp_path / "b")
     with pytest.warns(trilith.DataWarning, match="previous version"):
         model_of("logistic").fit(clicks(50)).save(tmp_path / "a")
-    assert [one.read_text() for one in file.parent.glob("job-*.yaml")] == [text]
+    assert [path.read_text() for path in file.parent.glob("job-*.yaml")] == [text]
     for name, kind in (("a", "logistic"), ("b", "fm")):
         job = load_job(tmp_path / name / "job.yaml", {"SHOP_THREADS": "5"})
         found = job.settings

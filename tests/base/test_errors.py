@@ -55,18 +55,18 @@ _FACTS: dict[str, Any] = {
 
 def every_class(base: type[TrilithError] = TrilithError) -> list[type[TrilithError]]:
     found = []
-    for one in base.__subclasses__():
-        found += [one, *every_class(one)]
-    return sorted(set(found), key=lambda one: (one.__module__, one.__name__))
+    for cls in base.__subclasses__():
+        found += [cls, *every_class(cls)]
+    return sorted(set(found), key=lambda cls: (cls.__module__, cls.__name__))
 
 
 def synthetic(kind: type[TrilithError]) -> TrilithError:
     if kind.__init__ is Exception.__init__:
         return kind("what to do")
     parameters = [*inspect.signature(kind.__init__).parameters.values()][1:]
-    if any(one.kind is inspect.Parameter.VAR_POSITIONAL for one in parameters):
+    if any(parameter.kind is inspect.Parameter.VAR_POSITIONAL for parameter in parameters):
         return kind("what to do")
-    facts = {one.name: _FACTS[str(one.annotation)] for one in parameters}
+    facts = {parameter.name: _FACTS[str(parameter.annotation)] for parameter in parameters}
     return kind(**facts)
 
 

@@ -50,18 +50,18 @@ def test_contributions_add_up_to_the_logit_of_the_prediction(
         explained("-c", EXAMPLE, "--store", store),
         explained("-c", EXAMPLE, "--target", target),
     ):
-        total = found["baseline"] + sum(one["contribution"] for one in found["contributions"])
+        total = found["baseline"] + sum(entry["contribution"] for entry in found["contributions"])
         assert total == pytest.approx(found["logit"], abs=1e-5)
         assert found["probability"] == pytest.approx(1 / (1 + math.exp(-total)), abs=1e-5)
         assert found["probability"] == pytest.approx(float(response.probabilities[0]), abs=1e-6)
-        values = {one["feature"]: one["value"] for one in found["contributions"]}
+        values = {entry["feature"]: entry["value"] for entry in found["contributions"]}
         assert values["reader_x_diet"] == "anna × vegan|low-carb"
         assert len(values) == 9
 
 
 def test_what_was_not_given_is_missing(store: Path) -> None:
     found = explained("-c", "reader=anna", "--store", store)
-    values = {one["feature"]: one["value"] for one in found["contributions"]}
+    values = {entry["feature"]: entry["value"] for entry in found["contributions"]}
     assert (values["recipe"], values["reader_x_diet"], values["hour"]) == (
         "missing",
         "anna × missing",

@@ -49,10 +49,10 @@ def test_several_serve_beside_a_running_trainer(start: type[Process], tmp_path: 
     until(lambda: store.manifest(None).holds_model, "a checkpoint after the first example")
     frozen = [start("serve", job, "--frozen", "--plain") for _ in range(2)]
     found = [process.wait_for(SERVING) for process in frozen]
-    for one in found:
-        with PredictClient(one[1], timeout_s=60.0) as client:
+    for match in found:
+        with PredictClient(match[1], timeout_s=60.0) as client:
             first, last = (client.predict({"user_id": 1}, [{"item_id": 2}]) for _ in range(2))
-        assert first.version.shards[0].epoch == last.version.shards[0].epoch == int(one[2])
+        assert first.version.shards[0].epoch == last.version.shards[0].epoch == int(match[2])
         assert 0 < first.staleness_s < last.staleness_s
         assert first.probabilities == last.probabilities
     # The trainer itself draws tokens whenever it deals its partitions out, which a checkpoint may precede.
@@ -71,7 +71,7 @@ def test_an_epoch_or_a_snapshot_is_chosen(start: type[Process], tmp_path: Path) 
     assert run("train", job, "--quiet").exit_code == 0
     # The first may have been made before anything was learned.
     found = OfflineStore.at(str(tmp_path / "store")).checkpoints()
-    epoch = next(one.epoch for one in found if one.rows)
+    epoch = next(checkpoint.epoch for checkpoint in found if checkpoint.rows)
     served = start("serve", job, "--frozen", "--epoch", epoch, "--plain").wait_for(SERVING)
     assert int(served[2]) == epoch
 

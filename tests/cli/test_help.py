@@ -32,7 +32,7 @@ def commands(name: str, command: Any) -> Iterator[tuple[str, Any]]:
         yield from commands(f"{name} {word}", inner)
 
 
-COMMANDS = dict(one for program in PROGRAMS.items() for one in commands(*program))
+COMMANDS = dict(command for program in PROGRAMS.items() for command in commands(*program))
 
 
 def calls(text: str) -> Iterator[list[str]]:
@@ -62,7 +62,11 @@ def test_every_help_has_examples_that_can_be_typed(name: str) -> None:
         rest = words[1:]
         while rest and rest[0] in getattr(command, "commands", {}):
             command = command.commands[rest.pop(0)]
-        known = {option for one in command.params for option in (*one.opts, *one.secondary_opts)}
+        known = {
+            option
+            for parameter in command.params
+            for option in (*parameter.opts, *parameter.secondary_opts)
+        }
         assert {word for word in rest if re.match(r"--?[a-z]", word)} <= known
         assert getattr(command, "commands", None) is None or not rest
 

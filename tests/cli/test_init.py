@@ -145,7 +145,7 @@ def test_a_closed_loop_trains_on_feedback(job):
         now_us = SystemClock().now_us() - 86_400_000_000
 
         def scores(request_id, at_us):
-            candidates = [{"recipe": one} for one in ("new-a", "new-b")]
+            candidates = [{"recipe": recipe} for recipe in ("new-a", "new-b")]
             body = {"request_id": request_id, "event_ts_us": at_us, "candidates": candidates}
             response = web.ask("/v1/predict", body | {"context": {"reader": "kai"}})
             return response.body["probabilities"]
@@ -181,7 +181,7 @@ def test_a_log_with_a_reserved_column_gets_a_recommender_that_trains_on_events()
     runpy.run_path("examples/purchases.py", run_name="__main__")
     head, *lines = Path("examples/data/purchases.csv").read_text().splitlines()[:2_001]
     Path("purchases.csv").write_text(
-        "\n".join([f"{head},position", *(f"{one},0" for one in lines)])
+        "\n".join([f"{head},position", *(f"{line},0" for line in lines)])
     )
     report = json.loads(run("init", "purchases.csv", "--online", "--json").stdout)
     assert "label" not in report["job"]
@@ -220,7 +220,7 @@ def test_a_log_with_a_reserved_column_gets_a_recommender_that_trains_on_events()
 def test_a_list_of_items_becomes_the_catalog_of_a_feed(text, options, features):
     Path("items.csv").write_text(text)
     job = json.loads(run("init", "items.csv", "--online", "--json", *options).stdout)["job"]
-    assert [one["name"] for one in job["features"]] == features
+    assert [feature["name"] for feature in job["features"]] == features
     assert (job["label"], job["features"][0]["ttl"]) == ({"column": "click"}, "365d")
     source = resolve(load_job("job.yaml"), follow=True).source
     [history] = (name for name in source.partitions() if source.of([name]).stage == "history")

@@ -28,14 +28,17 @@ if TYPE_CHECKING:
 
 S = 1_000_000
 SHOWN = [Impression(f"r{i // 4}", i % 4, i * S) for i in range(100)]
-ACTED = [Action(one.request_id, one.item, one.event_ts_us + S, "click") for one in SHOWN[::3]]
+ACTED = [
+    Action(impression.request_id, impression.item, impression.event_ts_us + S, "click")
+    for impression in SHOWN[::3]
+]
 JOIN: dict[str, Any] = {"labels": {"click": {"window": "10s"}}}
 
 
 def write_streams(folder: Path, shown: Any = SHOWN, acted: Any = ACTED) -> None:
     with LogStreams(folder, SystemClock()) as streams:
-        for name, each in (("impressions", shown), ("actions", acted)):
-            log, batch = streams.stream(name), records(each)
+        for name, events in (("impressions", shown), ("actions", acted)):
+            log, batch = streams.stream(name), records(events)
             if batch is not None:
                 log.append(batch)
 
@@ -98,7 +101,7 @@ def test_partitions_follow_the_workers_and_never_shrink(
         status = json.loads(
             CliRunner().invoke(app, ["events", "status", str(events), "--json"]).output
         )
-        sizes.append({name: one["end"] for name, one in status.items() if "examples" in name})
+        sizes.append({name: stream["end"] for name, stream in status.items() if "examples" in name})
     assert len(sizes[0]) == parts
     assert list(sizes[1]) == list(sizes[2]) == [f"examples{log}" for log in logs]
     assert all(sizes[2][name] > sizes[1][name] > 0 for name in sizes[1])

@@ -74,9 +74,9 @@ def test_candidates_of_a_file_and_of_standard_input(target: str, tmp_path: Path)
     of_file = predict("-t", target, "-x", "user_id=3", "-c", file, "--json")
     of_stdin = predict("-t", target, "-x", "user_id=3", "-c", "-", "--json", stdin=lines)
     assert of_file.exit_code == of_stdin.exit_code == 0
-    one, other = json.loads(of_file.output), json.loads(of_stdin.output)
-    assert len(one["probabilities"]) == 2
-    assert one["candidates"] == other["candidates"]
+    first, other = json.loads(of_file.output), json.loads(of_stdin.output)
+    assert len(first["probabilities"]) == 2
+    assert first["candidates"] == other["candidates"]
 
 
 @pytest.mark.parametrize(

@@ -158,11 +158,11 @@ def test_who_waits_follows_the_store_passes_events_on_and_takes_over_from_the_de
         until(lambda: sum(saved(tmp_path).positions.values()) == learned_from)  # noqa: B023
         epoch = saved(tmp_path).shards[0].cursor.epoch
         until(lambda: min(epoch_of(web), epoch_of(other)) >= epoch)  # noqa: B023
-        now = [one.ask("/v1/predict", ASKED).body["probabilities"] for one in (web, other)]
+        now = [site.ask("/v1/predict", ASKED).body["probabilities"] for site in (web, other)]
         assert now[0] == now[1] > before
     holder = current_holder(open_location(str(tmp_path / "store")), SystemClock().now_us())
     assert holder.pid in (second.pid, third.pid)
-    assert [one.end(signal.SIGINT)[0] for one in (second, third)] == [0, 0]
+    assert [process.end(signal.SIGINT)[0] for process in (second, third)] == [0, 0]
 
 
 def test_who_waits_with_another_feature_serves_what_was_learned_and_goes_on_from_it(
@@ -195,7 +195,7 @@ def test_who_waits_answers_with_the_promoted_model_from_its_first_request(start,
         saved(tmp_path, "store-champion")
         run.target.add_model(candidate, 0.0, new_columns=False)
         until(lambda: is_ready(run.target, "candidate"))
-        until(lambda: all(one.behind_s == 0.0 for one in run.target.models()))
+        until(lambda: all(model.behind_s == 0.0 for model in run.target.models()))
         run.target.promote("candidate", max_behind_s=60.0)
         process, web = waiting(start, job)
         assert web.ask("/v1/predict", ASKED).body["model"] == "candidate"

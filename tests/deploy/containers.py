@@ -150,7 +150,9 @@ class Container:
 
     def _environment(self) -> list[tuple[str, str]]:
         words = list(map(str, self._outer.args))
-        return [tuple(words[at + 1 : at + 3]) for at, one in enumerate(words) if one == "--setenv"]
+        return [
+            tuple(words[at + 1 : at + 3]) for at, word in enumerate(words) if word == "--setenv"
+        ]
 
 
 class Site:
@@ -177,7 +179,7 @@ class Site:
         own = self._folder / f"container-{next(self._numbers)}"
         own.mkdir()
         (own / "hosts").write_text(f"127.0.0.1 localhost\n{machine.address} {machine.name}\n")
-        environment = dict(one.split("=", 1) for one in config["Env"]) | recipe.environment
+        environment = dict(entry.split("=", 1) for entry in config["Env"]) | recipe.environment
         environment.setdefault("PATH", "/usr/local/bin:/usr/bin:/bin")
         user, _, group = (recipe.user or config["User"]).partition(":")
         words = [

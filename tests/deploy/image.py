@@ -45,7 +45,7 @@ def built() -> Image:
     """Built anew where wheel, job or Containerfile have changed."""
     wheel, stamp = _wheel(), KEPT / "digest"
     with zipfile.ZipFile(wheel) as files:
-        parts = [f"{one.filename} {one.CRC}".encode() for one in files.infolist()]
+        parts = [f"{file.filename} {file.CRC}".encode() for file in files.infolist()]
     parts += [path.read_bytes() for path in (DEPLOY / "Containerfile", *DEPLOY.glob("job/*.*"))]
     digest = hashlib.sha256(b"".join(sorted(parts))).hexdigest()
     if not stamp.exists() or stamp.read_text() != digest:

@@ -44,7 +44,7 @@ def of_image(name: str) -> list[str]:
 
 def objects(folder: str) -> dict[str, Any]:
     """Return the last object of each kind in a folder of kubernetes/, before it is customised."""
-    return {one["kind"]: one for one in manifests(folder)}
+    return {manifest["kind"]: manifest for manifest in manifests(folder)}
 
 
 def manifests(folder: str) -> list[dict[str, Any]]:
@@ -60,17 +60,18 @@ def of_pod(pod: dict[str, Any]) -> Recipe:
     [container], user = pod["containers"], pod["securityContext"]
     kinds = {"persistentVolumeClaim": None, "secret": "tokens", "emptyDir": "tmp"}
     volumes = {
-        one["name"]: kinds[kind] or one["name"]
-        for one in pod["volumes"]
-        for kind in kinds.keys() & one
+        volume["name"]: kinds[kind] or volume["name"]
+        for volume in pod["volumes"]
+        for kind in kinds.keys() & volume
     }
     return Recipe(
         command=container.get("command", of_image("ENTRYPOINT")) + container.get("args", []),
-        mounts={one["mountPath"]: volumes[one["name"]] for one in container["volumeMounts"]},
+        mounts={mount["mountPath"]: volumes[mount["name"]] for mount in container["volumeMounts"]},
         grace_s=pod.get("terminationGracePeriodSeconds", 30),
         environment={
-            one["name"]: one.get("value") or TOKENS[one["valueFrom"]["secretKeyRef"]["key"]]
-            for one in container.get("env", ())
+            variable["name"]: variable.get("value")
+            or TOKENS[variable["valueFrom"]["secretKeyRef"]["key"]]
+            for variable in container.get("env", ())
         },
         user=f"{user['runAsUser']}:{user['runAsGroup']}",
     )
@@ -82,10 +83,11 @@ def compose() -> dict[str, Any]:
 
 def of_compose() -> Recipe:
     service, secrets = compose()["services"]["shop"], compose()["secrets"]
-    mounts = {path: name for name, path in (one.split(":") for one in service["volumes"])}
+    mounts = {path: name for name, path in (volume.split(":") for volume in service["volumes"])}
     mounts |= dict.fromkeys(service["tmpfs"], "tmp")
     mounts |= {
-        one["target"]: Path(secrets[one["source"]]["file"]).name for one in service["secrets"]
+        secret["target"]: Path(secrets[secret["source"]]["file"]).name
+        for secret in service["secrets"]
     }
     grace_s = float(service["stop_grace_period"].removesuffix("s"))
     return Recipe(of_image("ENTRYPOINT") + of_image("CMD"), mounts, grace_s)
@@ -105,6 +107,6 @@ def of_unit(instance: str) -> Recipe:
         **({"/tmp": "tmp"} if said["PrivateTmp"] == "yes" else {}),  # noqa: S108  # its own
     }
     lines = re.findall(r"^Environment=(.*)", UNIT.read_text().replace("%i", instance), re.MULTILINE)
-    environment = dict(one.split("=") for one in shlex.split(" ".join(lines)))
+    environment = dict(assignment.split("=") for assignment in shlex.split(" ".join(lines)))
     grace_s = float(said["TimeoutStopSec"])
     return Recipe(shlex.split(said["ExecStart"]), mounts, grace_s, environment, said["User"])

@@ -44,9 +44,9 @@ def main() -> None:
                     _have_it_learn(running[-1])
                 for container in reversed(running):
                     container.stop()
-    for (case, path), each in took_s.items():
-        spread = f"{min(each):.2f} to {max(each):.2f}"
-        print(f"{case:15} {path:9} median {statistics.median(each):.2f} s ({spread})")
+    for (case, path), times_s in took_s.items():
+        spread = f"{min(times_s):.2f} to {max(times_s):.2f}"
+        print(f"{case:15} {path:9} median {statistics.median(times_s):.2f} s ({spread})")
 
 
 if __name__ == "__main__":

@@ -28,13 +28,13 @@ def kubectl(tmp_path_factory):
 
 def customised(kubectl, folder: str) -> dict[str, dict]:
     text = kubectl("kustomize", DEPLOY / "kubernetes" / folder)
-    return {one["kind"]: one for one in yaml.safe_load_all(text)}
+    return {manifest["kind"]: manifest for manifest in yaml.safe_load_all(text)}
 
 
-def accepted(kubectl, one: dict) -> dict:
+def accepted(kubectl, manifest: dict) -> dict:
     """As the server would keep it."""
     words = "create", "--dry-run=server", "--validate=strict", "--output=json", "--filename=-"
-    return json.loads(kubectl(*words, input=json.dumps(one)))
+    return json.loads(kubectl(*words, input=json.dumps(manifest)))
 
 
 def pod_of(template: dict) -> dict:
@@ -44,7 +44,9 @@ def pod_of(template: dict) -> dict:
 
 @pytest.mark.parametrize(("folder", "pods"), [("one", 1), ("beside", 3)])
 def test_the_api_server_accepts_a_deployment_and_its_pods(kubectl, folder, pods) -> None:
-    found = {kind: accepted(kubectl, one) for kind, one in customised(kubectl, folder).items()}
+    found = {
+        kind: accepted(kubectl, manifest) for kind, manifest in customised(kubectl, folder).items()
+    }
     spec = found["Deployment"]["spec"]
     pod = accepted(kubectl, pod_of(spec["template"]))["spec"]
     assert pod["containers"][0]["image"] == "registry.example/trilith-shop:1"
@@ -57,9 +59,9 @@ def test_the_api_server_accepts_the_pods_of_a_ray_cluster(kubectl) -> None:
     for group in ray_groups(found["RayCluster"]):
         pod = accepted(kubectl, pod_of(group["template"]))["spec"]
         assert pod["containers"][0]["image"] == "registry.example/trilith-shop:1"
-    for one in manifests("ray"):
-        if one["kind"] != "RayCluster":
-            accepted(kubectl, one)
+    for manifest in manifests("ray"):
+        if manifest["kind"] != "RayCluster":
+            accepted(kubectl, manifest)
 
 
 @pytest.mark.parametrize(

@@ -60,7 +60,9 @@ def test_what_the_job_writes_stays_and_its_tokens_are_there(name: str) -> None:
     recipe, plan = RECIPES[name], plan_of(RECIPES[name])
     assert mounted(recipe, plan.store.url) == "state"
     assert mounted(recipe, plan.streams) == {"head": "events", "node": "tmp"}.get(name, "state")
-    of_image = dict(one.split("=") for line in instructions("ENV") for one in line.split())
+    of_image = dict(
+        assignment.split("=") for line in instructions("ENV") for assignment in line.split()
+    )
     environment = recipe.environment if name == "systemd" else of_image | recipe.environment
     assert mounted(recipe, environment["HF_HOME"]) == "state"
     assert "tmp" in recipe.mounts.values()
@@ -92,7 +94,7 @@ def test_the_image_has_the_ports_the_store_and_the_user_of_the_others() -> None:
 
 def test_compose_publishes_and_checks_ports_of_the_job() -> None:
     service, ports = recipes.compose()["services"]["shop"], ports_of(plan_of())
-    published = {int(one.rpartition(":")[2]) for one in service["ports"]}
+    published = {int(port.rpartition(":")[2]) for port in service["ports"]}
     assert published == {port for name, port in ports.items() if name != "metrics"}
     assert f":{ports['http']}/readyz" in service["healthcheck"]["test"][-1]
     assert service["read_only"]
@@ -101,8 +103,8 @@ def test_compose_publishes_and_checks_ports_of_the_job() -> None:
 def test_a_deployment_is_probed_and_reached_where_the_job_listens() -> None:
     [container], service = POD["spec"]["containers"], ONE["Service"]["spec"]
     ports = ports_of(plan_of())
-    assert {one["name"]: one["containerPort"] for one in container["ports"]} == ports
-    assert all(ports[one["targetPort"]] == one["port"] for one in service["ports"])
+    assert {port["name"]: port["containerPort"] for port in container["ports"]} == ports
+    assert all(ports[port["targetPort"]] == port["port"] for port in service["ports"])
     assert service["selector"].items() <= POD["metadata"]["labels"].items()
     for kind, path in (("startup", "/healthz"), ("readiness", "/readyz"), ("liveness", "/healthz")):
         assert container[f"{kind}Probe"]["httpGet"] == {"path": path, "port": "http"}
@@ -121,7 +123,7 @@ def test_the_service_of_the_ray_cluster_has_every_replica_in_any_pod() -> None:
     wanted = {"grpc-events": ports_of(plan)["grpc-events"]}
     for number, server in enumerate(plan.serve.servers):
         wanted |= {f"http-{number}": server.http_port, f"grpc-{number}": server.port}
-    assert {one["name"]: one["port"] for one in service["ports"]} == wanted
+    assert {port["name"]: port["port"] for port in service["ports"]} == wanted
     for group in (HEAD, NODES):
         assert service["selector"].items() <= group["template"]["metadata"]["labels"].items()
 
@@ -129,11 +131,11 @@ def test_the_service_of_the_ray_cluster_has_every_replica_in_any_pod() -> None:
 @pytest.mark.parametrize(("folder", "pod"), [("one", POD), ("ray", HEAD["template"])])
 def test_the_streams_are_on_a_volume_of_one_machine(folder: str, pod: dict) -> None:
     name = mounted(of_pod(pod["spec"]), plan_of().streams)
-    [volume] = [one for one in pod["spec"]["volumes"] if one["name"] == name]
+    [volume] = [volume for volume in pod["spec"]["volumes"] if volume["name"] == name]
     modes = {
-        one["metadata"]["name"]: one["spec"]["accessModes"]
-        for one in recipes.manifests(folder)
-        if one["kind"] == "PersistentVolumeClaim"
+        manifest["metadata"]["name"]: manifest["spec"]["accessModes"]
+        for manifest in recipes.manifests(folder)
+        if manifest["kind"] == "PersistentVolumeClaim"
     }
     assert modes[volume["persistentVolumeClaim"]["claimName"]] == ["ReadWriteOnce"]
 

@@ -87,8 +87,8 @@ def test_compose_goes_from_nothing_to_a_model_that_outlives_the_container(site, 
     second = site.start(recipes.of_compose())
     second.answers("/readyz")
     assert best(ask(second.machine)) == "lamp"
-    for one in (first, second):
-        assert_kernels_were_within(one)
+    for container in (first, second):
+        assert_kernels_were_within(container)
 
 
 def test_a_start_finds_the_bytecode_of_every_module(site) -> None:
@@ -107,7 +107,7 @@ def test_a_user_whom_the_image_does_not_know_runs_it(site) -> None:
 
 def test_a_pod_beside_passes_clicks_on_and_learns_once_the_other_has_ended(site) -> None:
     [encoded] = POD["containers"]
-    ports = {one["name"]: one["containerPort"] for one in encoded["ports"]}
+    ports = {port["name"]: port["containerPort"] for port in encoded["ports"]}
 
     def pod():
         started = site.start(of_pod(POD))

@@ -28,7 +28,7 @@ def config_of(name: str) -> dict:
 def test_each_ray_up_installs_only_the_wheel_that_it_copied(name: str, tmp_path: Path) -> None:
     folder, clock = tmp_path / "trilith" / "wheel", tmp_path / "clock"
     folder.mkdir(parents=True)
-    commands = [one for one in config_of(name)["setup_commands"] if "/wheel/" in one]
+    commands = [command for command in config_of(name)["setup_commands"] if "/wheel/" in command]
     script = "\n".join(commands).replace("~/trilith/venv/bin/pip", "echo")
     # An upgrade, then a rollback to a wheel that was built earlier.
     for version in (1, 2, 1):
@@ -37,7 +37,7 @@ def test_each_ray_up_installs_only_the_wheel_that_it_copied(name: str, tmp_path:
         os.utime(wheel, (version, version))
         environment = {"HOME": str(tmp_path), "PATH": os.defpath}
         words = subprocess.check_output(["/bin/sh", "-ec", script], env=environment, text=True)
-        assert [one for one in words.split() if one.endswith(".whl")] == [str(wheel)] * 2
+        assert [word for word in words.split() if word.endswith(".whl")] == [str(wheel)] * 2
         # File times are coarse.
         until(lambda wheel=wheel: clock.touch() or clock.stat().st_ctime > wheel.stat().st_ctime)
 
@@ -46,7 +46,9 @@ def test_each_ray_up_installs_only_the_wheel_that_it_copied(name: str, tmp_path:
 def test_every_library_is_installed_with_the_pinned_versions(name: str) -> None:
     config = config_of(name)
     commands = config["setup_commands"] + config.get("head_setup_commands", [])
-    installs = [one for one in commands if "pip install" in one and "--no-deps" not in one]
+    installs = [
+        command for command in commands if "pip install" in command and "--no-deps" not in command
+    ]
     assert installs
     for words in map(shlex.split, installs):
         constraints = config["file_mounts"][words[words.index("-c") + 1]]

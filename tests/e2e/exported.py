@@ -55,7 +55,7 @@ def check_export(job) -> None:
     times = {"event_ts_us": [FIRST_S * 1_000_000] * len(examples)}
     filled_in = unpacked(pa.record_batch(known | times)).to_pylist()
     predict = exported_predict(job)
-    examples = [one | more for one, more in zip(examples, filled_in, strict=True)]
+    examples = [example | more for example, more in zip(examples, filled_in, strict=True)]
     expected = np.stack([*response.heads.values()] or [response.probabilities], axis=1)
     print(f"largest difference {np.abs(predict(examples) - expected).max():.1e}")
     assert expected.std(axis=0).min() > 0.005

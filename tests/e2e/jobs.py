@@ -40,7 +40,9 @@ def job_text(**changes: Any) -> str:
     ):  # nobody waits a second for a checkpoint
         merged["store"] = {"checkpoint_every": serve.get("sync_interval"), **store}
     sizes = [
-        one.get("workers") for one in map(merged.get, ("train", "cluster")) if isinstance(one, dict)
+        section.get("workers")
+        for section in map(merged.get, ("train", "cluster"))
+        if isinstance(section, dict)
     ]
     if any(size not in (None, 1) for size in sizes):
         merged["train"] = ALL_ACTIVE | (merged["train"] or {})

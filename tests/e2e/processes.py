@@ -44,15 +44,17 @@ def begin_over(
     descriptors: Sequence[int | None], module: str, *arguments: object, **environment: str
 ) -> BaseProcess:
     """A command under way, whose standard input, output and error are these, or closed (None). module: has its main()."""
-    theirs = [None if one is None else Connection(os.dup(one)) for one in descriptors]
+    theirs = [
+        None if descriptor is None else Connection(os.dup(descriptor)) for descriptor in descriptors
+    ]
     process = _processes.Process(
         target=_run_over,
         args=(theirs, module, [*map(str, arguments)], {**os.environ, **environment}),
     )
     process.start()
-    for one in theirs:
-        if one is not None:
-            one.close()
+    for connection in theirs:
+        if connection is not None:
+            connection.close()
     return process
 
 
@@ -62,16 +64,16 @@ def _run_over(
     arguments: list[str],
     environment: dict[str, str],
 ) -> None:
-    for number, one in enumerate(descriptors):
-        if one is None:
+    for number, descriptor in enumerate(descriptors):
+        if descriptor is None:
             os.close(number)
         else:
-            os.dup2(one.fileno(), number)
-            one.close()
+            os.dup2(descriptor.fileno(), number)
+            descriptor.close()
     encoding = environment.get("PYTHONIOENCODING", "utf-8")
     sys.stdin, sys.stdout, sys.stderr = (
-        None if one is None else _stream(number, encoding)  # as Python has it
-        for number, one in enumerate(descriptors)
+        None if descriptor is None else _stream(number, encoding)  # as Python has it
+        for number, descriptor in enumerate(descriptors)
     )
     _be(arguments, environment, module)
 

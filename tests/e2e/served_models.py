@@ -46,7 +46,7 @@ def learned(folder: Path, name: str, **changes: Any) -> ModelSource:
 
 
 def is_ready(target: JobTarget, name: str) -> bool:
-    return any(one.name == name and one.ready == one.replicas for one in target.models())
+    return any(model.name == name and model.ready == model.replicas for model in target.models())
 
 
 @contextmanager

@@ -53,7 +53,7 @@ def records(count: int = 1_500, items: int = ITEMS) -> list[dict]:
 
 
 def shop_job(folder, shown=None, **changes):
-    lines = (json.dumps(one) + "\n" for one in (records() if shown is None else shown))
+    lines = (json.dumps(record) + "\n" for record in (records() if shown is None else shown))
     (folder / "log.jsonl").write_text("".join(lines), encoding="utf-8")
     settings = {
         "source": {"format": "jsonl", "path": "log.jsonl"},

@@ -151,7 +151,7 @@ def test_only_the_unusable_record_is_found(
 ) -> None:
     _, found = screened(tmp_path, sections, stream, good, good | changes, good)
     assert message in found[0].reason
-    assert {tuple(one.rows) for one in found} == {(False, True, False)}
+    assert {tuple(problem.rows) for problem in found} == {(False, True, False)}
 
 
 @pytest.mark.parametrize(
@@ -246,7 +246,9 @@ def test_a_time_in_another_unit_is_rejected_in_every_protocol(
         client.append("actions", [good | {"item": "a"}, good | time, good | {"item": "b"}])
         with pytest.raises(AppendError, match=f"^1 records .* looks like {unit}"):
             client.flush()
-    stored = [one["item"] for one in records_of(events / "actions") if one["request_id"] == unit]
+    stored = [
+        record["item"] for record in records_of(events / "actions") if record["request_id"] == unit
+    ]
     assert stored == ["a", "b"]
 
 
@@ -256,7 +258,7 @@ def test_feedback_with_the_zero_values_of_go_is_a_click_now(loop) -> None:
     before_us = SystemClock().now_us()
     body = {"RequestID": "go", "Item": 12.0, "Action": "", "Value": None, "EventTsUs": 0}
     assert web.unchecked("/v1/feedback", body).body == {"records": 1, "is_repeated": False}
-    [stored] = [one for one in records_of(events / "actions") if one["request_id"] == "go"]
+    [stored] = [record for record in records_of(events / "actions") if record["request_id"] == "go"]
     assert stored.pop("event_ts_us") >= before_us
     assert str(stored.pop("item")) == "12"  # a string if it is read together with others
     assert stored == {"request_id": "go", "action": "click", "value": 1}

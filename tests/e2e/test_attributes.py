@@ -95,8 +95,8 @@ def said_in(batch: Batch) -> list[Said]:
     price, weight = batch.dense[:, 0].tolist(), (2 * batch.dense[:, 1]).tolist()
     missing = fid(3, None)
     return [
-        (None if one == missing else one - fid(3, 0), None if np.isnan(p) else p, w)
-        for one, p, w in zip(brands.tolist(), price, weight, strict=True)
+        (None if brand == missing else brand - fid(3, 0), None if np.isnan(p) else p, w)
+        for brand, p, w in zip(brands.tolist(), price, weight, strict=True)
     ]
 
 
@@ -124,8 +124,8 @@ def test_examples_have_what_was_last_said_of_their_item(
         own = said_in(batch)
         seen.extend(own)
         users, both = batch.columns["user"].fids.tolist(), batch.columns["both"].fids.tolist()
-        for user, said, one in zip(users, own, both, strict=True):
-            crossed.setdefault((user, said[:1]), set()).add(one)
+        for user, said, cross in zip(users, own, both, strict=True):
+            crossed.setdefault((user, said[:1]), set()).add(cross)
         assert len(records.places) == len(own)
 
     shown = stream()

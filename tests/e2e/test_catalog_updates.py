@@ -40,7 +40,7 @@ KINDS = {
 
 
 def timed(records):
-    return [{"ts": FIRST_S + at, **one} for at, one in enumerate(records)]
+    return [{"ts": FIRST_S + at, **record} for at, record in enumerate(records)]
 
 
 def clicks(count=60, items=20):
@@ -117,10 +117,10 @@ def test_updates_train_nothing_and_mistakes_are_quarantined(tmp_path) -> None:
     found = []
     for name, more in (("plain", []), ("more", updates + mistakes)):
         (folder := tmp_path / name).mkdir()
-        records = timed([{**one, "look": [1, 0, 0]} for one in clicks(100)] + more)
+        records = timed([{**record, "look": [1, 0, 0]} for record in clicks(100)] + more)
         job = shop_job(folder, records, features=[*FEATURES, LOOK], serve=SERVE)
         progress, predictor = train(job)[1], stored(job).predictor(SystemClock())
-        whole = [{**one, "look": [1, 0, 0], "user": None} for one in clicks(5)]
+        whole = [{**record, "look": [1, 0, 0], "user": None} for record in clicks(5)]
         found.append(predictor.predict(query(predictor, {"user": 1}, whole)).probabilities)
     np.testing.assert_array_equal(*found)
     assert (progress.examples, progress.catalog_updates) == (100, 3)
@@ -148,7 +148,7 @@ def test_lists_are_filled_in_and_logged_as_served(tmp_path) -> None:
     found = predictor.predict(query(predictor, {}, [{"item": "a"}, {"item": "a", "tags": [5]}]))
     assert found.known.columns()["tags as served"].to_pylist() == [[3], [5]]
     assert export(job, "--format", "onnx", "--job", job).exit_code == 0
-    exported = exported_predict(job)([{"item": "a", "tags as served": [one]} for one in (3, 5)])
+    exported = exported_predict(job)([{"item": "a", "tags as served": [tag]} for tag in (3, 5)])
     np.testing.assert_allclose(exported[:, 0], found.probabilities, atol=1e-6)
 
 
@@ -206,7 +206,7 @@ def test_a_closed_loop_takes_updates_among_its_actions(tmp_path) -> None:
         until(lambda: {*loop.recommend({"user": 1}, where=where, timeout_s=30).items} == items)
 
     with trilith.Job(job).serve() as loop:
-        loop.append("actions", [{"item": one, "tags": ["sale"]} for one in "ab"])
+        loop.append("actions", [{"item": item, "tags": ["sale"]} for item in "ab"])
         wait_for({"a", "b"})
         loop.wait_for(examples=2)
         loop.append("actions", {"item": "a", "stock": False})

@@ -120,7 +120,10 @@ def test_several_workers_train_once_on_each_used_response(tmp_path: Path) -> Non
     assert sorted(Counter(owned.values()).values()) == [1, 2]
     job = tmp_path / "job.yaml"
     examples = records(job, "examples")
-    assert Counter((one["item"], one["click"]) for one in examples) == {(1, 1): 162, (2, 0): 162}
+    assert Counter((example["item"], example["click"]) for example in examples) == {
+        (1, 1): 162,
+        (2, 0): 162,
+    }
     plan, manifest = resolve(load_job(job)), newest(tmp_path)
     assert manifest.positions == {name: plan.source.records(name) for name in owned}
     assert all(manifest.positions.values())

@@ -185,7 +185,7 @@ def test_a_late_action_counts_at_its_own_time_for_the_hour_of_its_impression(
         key = {"request_id": "r", "item": 1}
         events.append("impressions", {**key, "event_ts_us": shown_us, "ts": shown_us})
         events.append("actions", {**key, "action": "click", "event_ts_us": shown_us + hour_us})
-        until(lambda: sum(one.size for one in counted_batches) == 2, "both events are counted")
+        until(lambda: sum(batch.size for batch in counted_batches) == 2, "both events are counted")
     both = concatenated(counted_batches)
     assert both.labels.tolist() == [0, 1]
     assert both.event_ts_us.tolist() == [shown_us, shown_us + hour_us]
@@ -204,8 +204,10 @@ REMEMBERED = [
 
 
 def inputs_of(batch, row):
-    one = select(batch, np.array([row]))
-    return {name: own.fids.tolist() for name, own in one.columns.items()}, one.dense.tobytes()
+    example = select(batch, np.array([row]))
+    return {
+        name: own.fids.tolist() for name, own in example.columns.items()
+    }, example.dense.tobytes()
 
 
 @pytest.mark.parametrize("model", [{"kind": "fm", "dim": 2}, *more([TORCH])], ids=str)

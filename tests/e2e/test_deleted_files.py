@@ -47,7 +47,7 @@ def test_a_renamed_and_longer_file_resumes_in_an_exported_store(tmp_path, monkey
         _, newest = train(folder, "store", [6])
         assert len(newest.positions) == offsets
         store, copy, saved = (
-            open_location(str(folder / one)) for one in ("store", "copy", "saved/store")
+            open_location(str(folder / name)) for name in ("store", "copy", "saved/store")
         )
         trilith.load(store.url).save(folder / "saved")
         assert len(CheckpointCatalog(saved).newest_intact().positions) == 14

@@ -72,7 +72,7 @@ def test_numbers_keep_their_scale_where_the_store_knows_no_features(
 ) -> None:
     """Stores older still have no names of features, and no quantiles to scale numbers by."""
     described = describe(plan_of(model, tmp_path, spelled_out=True).shards)
-    dense = {name: one for name, one in described.dense.items() if name != "quantiles"}
+    dense = {name: variable for name, variable in described.dense.items() if name != "quantiles"}
     today = plan_of(model, tmp_path, spelled_out=False)
     assert today.examples.features.layout.normalised == ("price",)
     by_place = today.fitted(TrainedModel(replace(described, dense=dense, features=None)))

@@ -70,8 +70,12 @@ def run(folder, stop_at=None, train=None, **keys):
 
 def test_passes_that_overfit_stop_early_unless_that_is_turned_off():
     new = clicks(first=ROWS)
-    stopped, whole = (model(passes=9, early_stopping=one).fit(clicks()) for one in (True, False))
-    errors = [np.mean((one.predict(new) - new["y"].to_numpy()) ** 2) for one in (stopped, whole)]
+    stopped, whole = (
+        model(passes=9, early_stopping=stops).fit(clicks()) for stops in (True, False)
+    )
+    errors = [
+        np.mean((trained.predict(new) - new["y"].to_numpy()) ** 2) for trained in (stopped, whole)
+    ]
     assert errors[0] < errors[1]
     assert stopped.metrics["passes"]["made"] < 3
     assert whole.metrics["examples"] == 9 * ROWS

@@ -65,7 +65,7 @@ def write_encoder(folder, files=None, rows=ROWS):
 
 
 def modules(*kinds):
-    listed = [{"path": f"{at}_{one}", "type": f"models.{one}"} for at, one in enumerate(kinds)]
+    listed = [{"path": f"{at}_{kind}", "type": f"models.{kind}"} for at, kind in enumerate(kinds)]
     return {"modules.json": listed, POOLING: {"pooling_mode": "mean"}}
 
 
@@ -124,7 +124,7 @@ def test_an_unknown_step_is_rejected(tmp_path) -> None:
 
 def titled_job(folder, encoder, count=5, **settings):
     title = {"name": "title", "kind": "text", "encoder": encoder, "size": 3, "attribute_of": "item"}
-    shown = [{**one, "title": "red lamp"} for one in records(count)]
+    shown = [{**record, "title": "red lamp"} for record in records(count)]
     return shop_job(folder, shown, features=[ITEM, title | settings])
 
 
@@ -176,7 +176,7 @@ def test_a_new_machine_downloads_the_revision_that_the_store_remembers(
     shutil.rmtree(cache)
     warm_up(resolve(load_job(job)), duty="replica")
     assert served(job) == [unit(TOKENS.mean(0))] * 2
-    assert [one.name for one in cache.iterdir()] == [OLD]
+    assert [path.name for path in cache.iterdir()] == [OLD]
     validated(titled_job(tmp_path, "shop/words", revision=OLD))
     with pytest.raises(JobFileError, match=f"trained with .revision {OLD}"):
         validated(titled_job(tmp_path, "shop/words", revision=NEW))

@@ -38,21 +38,22 @@ ITEMS = [
 
 def job_of(folder, items, **changes):
     shown = [
-        {"ts": FIRST_S + 10 * at, "user": 1, "click": at % 2, **one} for at, one in enumerate(items)
+        {"ts": FIRST_S + 10 * at, "user": 1, "click": at % 2, **item}
+        for at, item in enumerate(items)
     ]
     return shop_job(folder, shown, features=[USER, ITEM, *FEATURES], **changes)
 
 
 @pytest.mark.system
 def test_exactly_the_items_within_the_bounds_pass(tmp_path) -> None:
-    before = [{**one, "plain": one["plain"] and one["plain"] + 1} for one in ITEMS]
-    after = [{"item": one["item"]} for one in ITEMS]
+    before = [{**item, "plain": item["plain"] and item["plain"] + 1} for item in ITEMS]
+    after = [{"item": item["item"]} for item in ITEMS]
     train_settings = {"batch_size": 5, "shards": 2}
     job = job_of(tmp_path, before + ITEMS + after, serve=SERVE, train=train_settings)
     _, _, recommend = kept(job, shortlist=1)
     for name, (_, values) in NUMBERS.items():
-        known = {one["item"]: one[name] for one in ITEMS if one[name] is not None}
-        everything = {one["item"] for one in ITEMS}
+        known = {item["item"]: item[name] for item in ITEMS if item[name] is not None}
+        everything = {item["item"] for item in ITEMS}
         for bound in (*known.values(), -5, 10**400):
             equal = {item for item, value in known.items() if value == bound}
             for wanted, expected in (
@@ -71,7 +72,7 @@ def test_exactly_the_items_within_the_bounds_pass(tmp_path) -> None:
 def test_a_store_without_exact_values_filters_by_estimates(tmp_path) -> None:
     items = ITEMS[:6]
     train(job_of(tmp_path, items))
-    again = [{"item": one["item"]} for one in items]
+    again = [{"item": item["item"]} for item in items]
     _, _, recommend = kept(job_of(tmp_path, items + again, serve=SERVE))
     for name in NUMBERS:
         assert {*recommend(1, 9, {name: Between(at_most=19.99)})} == {"i1", "i2", "i3"}

@@ -35,7 +35,9 @@ def test_both_paths_agree(tmp_path, features):
         request = reader.decode(named_request({"user": 5}, candidates).SerializeToString())
         return reader.features(request, FIRST_S * 1_000_000)
 
-    candidates = [{k: v for k, v in one.items() if k in predictor.fields} for one in CANDIDATES]
+    candidates = [
+        {k: v for k, v in candidate.items() if k in predictor.fields} for candidate in CANDIDATES
+    ]
     found = predictor.predict_features(read(candidates))
     expected = predictor.predict(query(predictor, {"user": 5}, candidates))
     assert np.ptp(expected.probabilities) > 1e-3

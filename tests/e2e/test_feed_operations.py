@@ -51,7 +51,7 @@ class Shop(Site):
 
     @staticmethod
     def catalog(items, at_s):
-        return [{"item": one, "author": one % 7, "event_ts_us": at_s * 10**6} for one in items]
+        return [{"item": item, "author": item % 7, "event_ts_us": at_s * 10**6} for item in items]
 
     def show(self, *, is_bad=False):
         """Send a window of impressions, and wait until it is saved. A bad one has new items and inverted labels."""
@@ -75,14 +75,17 @@ class Shop(Site):
             self.post("/v1/recommend", same | {"context": {"user": user, "device": 1}})
             for user in (0, 1, 2, "new")
         )
-        return [(one["among"], one["items"], one["probabilities"]) for one in responses]
+        return [
+            (response["among"], response["items"], response["probabilities"])
+            for response in responses
+        ]
 
     def published(self):
         """Return the slates once the replica has the shards' version."""
 
         def is_current():
             status = self.run.target.status()
-            return [*status.replicas[0].epochs] == [one.epoch for one in status.shards]
+            return [*status.replicas[0].epochs] == [shard.epoch for shard in status.shards]
 
         until(is_current, "the replica is up to date")
         return self.slates()
@@ -128,7 +131,9 @@ def test_replicas_serve_the_last_good_slates_during_an_alarm(tmp_path):
             until(lambda: run.target._guard._polled_s > polled_s, "the guard polls")  # noqa: B023
         shop.show(is_bad=True)
         epoch = until_held(run)
-        [good] = (one for one in run.target.checkpoints() if one.epoch == epoch)
+        [good] = (
+            checkpoint for checkpoint in run.target.checkpoints() if checkpoint.epoch == epoch
+        )
         assert shop.slates() == versions[good.event_ts_us]
         while guard_of(run).state == "holding":
             shop.show()

@@ -13,7 +13,7 @@ pytestmark = pytest.mark.system
 
 def test_a_store_serves_its_floor_until_the_job_turns_it_off(tmp_path):
     rng = np.random.default_rng(0)
-    noise = [one | {"click": int(rng.random() < 0.3)} for one in records()]
+    noise = [record | {"click": int(rng.random() < 0.3)} for record in records()]
     keys = {"features": [USER, ITEM], "negatives": {"keep": 0.5}, "serve": {"uncertainty": True}}
 
     def served(job):

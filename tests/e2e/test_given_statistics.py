@@ -45,7 +45,7 @@ def statistics_of(folder: Path, source: dict[str, Any], **changes: Any) -> dict[
     )
     statistics = plan.examples.features.statistics
     assert statistics is not None
-    found = np.concatenate([statistics.within(each.batch.dense) for each in batches])
+    found = np.concatenate([statistics.within(prepared.batch.dense) for prepared in batches])
     return dict(zip(statistics.names, found.T, strict=True))
 
 
@@ -58,7 +58,7 @@ def write(folder: Path, kind: str, rows: list[dict[str, Any]], name: str = "a") 
     else:
         lines = [
             [*rows[0]],
-            *([("" if one is None else one) for one in row.values()] for row in rows),
+            *([("" if value is None else value) for value in row.values()] for row in rows),
         ]
         file.write_text("".join(",".join(map(str, line)) + "\n" for line in lines))
 
@@ -66,9 +66,11 @@ def write(folder: Path, kind: str, rows: list[dict[str, Any]], name: str = "a") 
 @pytest.mark.parametrize("kind", ["csv", "jsonl", "parquet"])
 def test_what_records_say_is_believed_and_null_is_left_open(tmp_path: Path, kind: str) -> None:
     write(tmp_path, kind, ROWS)  # an older file, from before they said anything
-    write(tmp_path, kind, [row | {COUNT: one} for row, one in zip(ROWS, GIVEN, strict=True)], "b")
+    write(
+        tmp_path, kind, [row | {COUNT: value} for row, value in zip(ROWS, GIVEN, strict=True)], "b"
+    )
     found = statistics_of(tmp_path, {"format": kind, "path": f"*.{kind}"})
-    want = np.array([one for one in GIVEN if one is not None], np.float32)
+    want = np.array([value for value in GIVEN if value is not None], np.float32)
     assert np.array_equal(np.sort(found[COUNT])[: len(want)], np.sort(want))
     assert np.count_nonzero(np.isnan(found[COUNT])) == 2 * len(ROWS) - len(want)
     assert np.isnan(found[RATE]).all()

@@ -53,7 +53,10 @@ def test_whatever_is_asked_has_the_value_of_the_job(
     def seen(values: list[int | None], *, requested: bool) -> list[list[float]]:
         columns = pa.RecordBatch.from_pydict({"place": pa.array(values, pa.int64())})
         found = spec.extract(columns, times, requested=requested)
-        return [*(one.fids.tolist() for one in found.columns.values()), *found.dense.T.tolist()]
+        return [
+            *(column.fids.tolist() for column in found.columns.values()),
+            *found.dense.T.tolist(),
+        ]
 
     assert seen(places, requested=True) == seen([value] * len(places), requested=False)
 
@@ -85,7 +88,7 @@ def test_an_order_is_that_of_the_items_and_not_of_the_page(tmp_path: Path) -> No
         until(lambda: client.get_model().newest_event_ts_us == last_us, "all is served")
         items = [{"item": item} for item in range(ITEMS)]
         bare = client.predict({}, items).probabilities
-        placed = [{**one, "place": place} for place, one in enumerate(items)]
+        placed = [{**item, "place": place} for place, item in enumerate(items)]
         assert client.predict({}, placed).probabilities.tolist() == bare.tolist()
         assert bare.argmax() == 0
     (tmp_path / "new.csv").write_text("item\n" + "".join(f"{item}\n" for item in range(ITEMS)))
@@ -95,5 +98,5 @@ def test_an_order_is_that_of_the_items_and_not_of_the_page(tmp_path: Path) -> No
     )
     assert result.exit_code == 0, result.output
     with out.open() as scores:
-        found = [float(one["probability"]) for one in csv.DictReader(scores)]
+        found = [float(row["probability"]) for row in csv.DictReader(scores)]
     np.testing.assert_allclose(found, bare, rtol=1e-5)

@@ -69,9 +69,9 @@ def written(folder: Path, shown: list[Shown], **changes: Any) -> Plan:
     lines = [
         ",".join(
             "" if not value and name in ("user", "item") else str(value)
-            for name, value in one._asdict().items()
+            for name, value in example._asdict().items()
         )
-        for one in shown
+        for example in shown
     ]
     (folder / "log.csv").write_text("\n".join([",".join(Shown._fields), *lines]), encoding="utf-8")
     settings: dict[str, Any] = {
@@ -93,12 +93,12 @@ class Replay:
     def seen(self, shown: list[Shown], *, paged: bool) -> list[list[int]]:
         """The items that each example sees, latest first."""
         found = []
-        for _, page in groupby(enumerate(shown), lambda one: one[1].page if paged else one[0]):
-            examples = [one for _, one in page]
-            found += [self.of(one.user) for one in examples]
-            for one in examples:
-                if one.clicked and one.user and one.item:
-                    self.known[one.user].append(one.item)
+        for _, page in groupby(enumerate(shown), lambda pair: pair[1].page if paged else pair[0]):
+            examples = [example for _, example in page]
+            found += [self.of(example.user) for example in examples]
+            for example in examples:
+                if example.clicked and example.user and example.item:
+                    self.known[example.user].append(example.item)
         return found
 
     def of(self, user: int) -> list[int]:
@@ -193,10 +193,10 @@ def test_a_store_goes_on_with_other_histories(
         plan = written(tmp_path, part, features=own, store=store, train={"batch_size": 50})
         with LocalRun(plan, clock=ManualClock(), serve=False, on_batch=observe) as run:
             run.run()
-    last = next((one["last"] for one in features if one["name"] == "before"), 0)
+    last = next((feature["last"] for feature in features if feature["name"] == "before"), 0)
     expected = Replay().seen(shown, paged=False)
     assert seen[:500] == expected[:500]
-    assert seen[500:] == ([one[:last] for one in expected[500:]] if last else [])
+    assert seen[500:] == ([history[:last] for history in expected[500:]] if last else [])
 
 
 @pytest.mark.parametrize(

@@ -176,7 +176,7 @@ def test_a_rollback_leads_back_into_history(tmp_path: Path) -> None:
         members = run.coordinator.job.members
 
         def has_all() -> bool:
-            return sum(one.examples for one in members.states()) == 300
+            return sum(state.examples for state in members.states()) == 300
 
         try:
             assert members.wait_for(has_all, 60)
@@ -265,7 +265,7 @@ def test_what_history_teaches_is_as_old_as_its_events(tmp_path: Path) -> None:
     for stage in STAGES:
         names = plan.source.stage(stage).partitions()
         [(_, batches)] = open_stream(plan, ManualClock(now_us), StreamRequest(names, [{}]))
-        read_us[stage] = [one.batch.ingest_us for one in batches if one.batch.size]
+        read_us[stage] = [prepared.batch.ingest_us for prepared in batches if prepared.batch.size]
     assert read_us["history"][0] == FIRST_S * 1_000_000
     assert set(read_us["live"]) == {now_us}
     name = staged_name("history", now_us, "clicks/0")

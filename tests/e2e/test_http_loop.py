@@ -88,7 +88,7 @@ def test_the_programs_of_the_page_get_predictions_and_send_feedback(loop, langua
 
     def shown() -> set[str]:
         found = records_of(events / "impressions")
-        return {one["item"] for one in found if one["request_id"] == action["request_id"]}
+        return {record["item"] for record in found if record["request_id"] == action["request_id"]}
 
     until(lambda: shown() == {"lamp", "chair"})
 
@@ -109,8 +109,8 @@ def test_records_come_as_an_array_or_line_by_line(loop, body: bytes) -> None:
     assert response == {"records": 2, "is_repeated": False}
     assert web.ask(f"/v1/events/{stream}", b'{\n"n": 3\n}').body["records"] == 1
     found = records_of(events / stream)
-    assert [one["n"] for one in found] == [1, 2, 3]
-    assert all(one["event_ts_us"] > 0 for one in found)
+    assert [record["n"] for record in found] == [1, 2, 3]
+    assert all(record["event_ts_us"] > 0 for record in found)
 
 
 def test_what_a_producer_sends_again_is_there_once(loop) -> None:
@@ -118,7 +118,7 @@ def test_what_a_producer_sends_again_is_there_once(loop) -> None:
     path = "/v1/events/orders?producer=shop&sequence="
     answers = [web.ask(f"{path}{n}", {"n": n}).body["is_repeated"] for n in (1, 1, 2)]
     assert answers == [False, True, False]
-    assert [one["n"] for one in records_of(events / "orders")] == [1, 2]
+    assert [record["n"] for record in records_of(events / "orders")] == [1, 2]
 
 
 @pytest.mark.parametrize(
@@ -157,7 +157,9 @@ def test_a_response_that_is_reported_as_unused_yields_no_example(tmp_path: Path)
         )
     result = CliRunner().invoke(app, ["join", str(tmp_path / "job.yaml"), "--to-end"])
     assert "2 impressions, 1 examples, 0 waiting, 1 from unused responses" in result.output
-    assert [one["request_id"] for one in records_of(tmp_path / "events" / "examples")] == ["used"]
+    assert [record["request_id"] for record in records_of(tmp_path / "events" / "examples")] == [
+        "used"
+    ]
 
 
 def test_only_reported_items_become_examples(tmp_path: Path, caplog) -> None:
@@ -179,8 +181,8 @@ def test_only_reported_items_become_examples(tmp_path: Path, caplog) -> None:
     assert "1 reports missing, 1 reports unmatched" in result.output
     assert "1 requests set will_report, but no report" in caplog.text + result.output
     assert sorted(
-        (one["request_id"], one["position"], one["item"], one["propensity"])
-        for one in records_of(tmp_path / "events" / "examples")
+        (record["request_id"], record["position"], record["item"], record["propensity"])
+        for record in records_of(tmp_path / "events" / "examples")
     ) == [("grpc", 0, first, 1.0), ("grpc", 1, other, None), ("http", 3, "desk", None)]
 
 

@@ -40,10 +40,18 @@ pytestmark = pytest.mark.system
 S = 1_000_000
 # Request IDs of many lengths, since the hash treats the last bytes separately.
 SHOWN = [Impression("é" * (i // 2 % 3) + str(7 ** (i // 2)), i % 2, i * S) for i in range(60)]
-ACTED = [Action(one.request_id, one.item, one.event_ts_us + S, "click") for one in SHOWN[::3]]
-CLICKED = {(one.request_id, one.item) for one in ACTED}
+ACTED = [
+    Action(impression.request_id, impression.item, impression.event_ts_us + S, "click")
+    for impression in SHOWN[::3]
+]
+CLICKED = {(action.request_id, action.item) for action in ACTED}
 EXPECTED = Counter(
-    (one.request_id, one.item, int((one.request_id, one.item) in CLICKED)) for one in SHOWN
+    (
+        impression.request_id,
+        impression.item,
+        int((impression.request_id, impression.item) in CLICKED),
+    )
+    for impression in SHOWN
 )
 
 
@@ -76,15 +84,15 @@ class Loop:
 
     def send(self, stream: str, records: Sequence[Any], partition: int | None = None) -> None:
         """Send records to one partition, or by their key as any client of Kafka does."""
-        values = [json.dumps(asdict(one)).encode() for one in records]
+        values = [json.dumps(asdict(record)).encode() for record in records]
         if partition is not None:
             produce(self.servers, self.topics[stream], values, partition)
             return
         producer = kafka.Producer(
             {"bootstrap.servers": self.servers, "partitioner": LIBRDKAFKA_NAMES[self.partitioner]}
         )
-        for one, value in zip(records, values, strict=True):
-            producer.produce(self.topics[stream], value, key=one.request_id)
+        for record, value in zip(records, values, strict=True):
+            producer.produce(self.topics[stream], value, key=record.request_id)
         assert producer.flush(CALL_TIMEOUT_S) == 0
 
     def join(self, *parts: int) -> None:
@@ -164,14 +172,14 @@ def test_a_misplaced_action_reaches_the_running_joiner_that_owns_it(
     monkeypatch.setattr(inputs, "_POLL_EVERY_S", 0.1)
     loop = Loop(servers, tmp_path)
     job = load_job(loop.job(lateness="1h"))
-    stray = next(one for one in ACTED if owner(one) == 1)
+    stray = next(action for action in ACTED if owner(action) == 1)
     with ExitStack() as stack:
         joiners = [
             stack.enter_context(JoinerProcess(stack.enter_context(open_join(job, part, 2))))
             for part in range(2)
         ]
         loop.send("impressions", SHOWN)
-        loop.send("actions", [one for one in ACTED if one != stray])
+        loop.send("actions", [action for action in ACTED if action != stray])
         loop.send("actions", [stray], 0)
 
         def have_all_actions() -> bool:
@@ -223,6 +231,9 @@ def test_servers_write_impressions_to_the_partition_of_their_request(
 ) -> None:
     loop = Loop(servers, tmp_path, partitions=(2, 1, 1))
     producer = TopicProducer(KafkaTopic(servers, loop.topics["impressions"]), payload, "request_id")
-    producer.append(pa.RecordBatch.from_pylist([asdict(one) for one in SHOWN]))
+    producer.append(pa.RecordBatch.from_pylist([asdict(impression) for impression in SHOWN]))
     found = [[row["request_id"] for row in rows] for rows in loop.rows("impressions", payload)]
-    assert found == [[one.request_id for one in SHOWN if owner(one) == part] for part in range(2)]
+    assert found == [
+        [impression.request_id for impression in SHOWN if owner(impression) == part]
+        for part in range(2)
+    ]

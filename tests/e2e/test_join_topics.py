@@ -27,12 +27,15 @@ pytest.importorskip("confluent_kafka")
 
 S = 1_000_000
 SHOWN = [Impression(f"r{i // 4}", i % 4, i * S) for i in range(200)]
-ACTED = [Action(one.request_id, one.item, one.event_ts_us + S, "click") for one in SHOWN[::3]]
+ACTED = [
+    Action(impression.request_id, impression.item, impression.event_ts_us + S, "click")
+    for impression in SHOWN[::3]
+]
 
 
-def send(servers: str, topic: str, each: Sequence[Impression] | Sequence[Action]) -> None:
+def send(servers: str, topic: str, events: Sequence[Impression] | Sequence[Action]) -> None:
     for partition in range(2):
-        values = [json.dumps(asdict(one)).encode() for one in each[partition::2]]
+        values = [json.dumps(asdict(event)).encode() for event in events[partition::2]]
         produce(servers, topic, values, partition)
 
 
@@ -79,6 +82,6 @@ def test_topics_are_joined_once_despite_restarts_and_aborted_transactions(
         written = examples(servers, {"isolation.level": "read_uncommitted"})
     assert not crashes
     assert written.total() == len(SHOWN) + sum(aborted)
-    clicked = {(one.request_id, one.item) for one in ACTED}
-    shown = [(one.request_id, one.item) for one in SHOWN]
-    assert found == Counter((*one, int(one in clicked)) for one in shown)
+    clicked = {(action.request_id, action.item) for action in ACTED}
+    shown = [(impression.request_id, impression.item) for impression in SHOWN]
+    assert found == Counter((*key, int(key in clicked)) for key in shown)

@@ -29,8 +29,8 @@ def test_the_progress_of_a_run_has_all_its_metrics(tmp_path: Path) -> None:
     result = CliRunner(env={"TRILITH_LOG": "json"}).invoke(app, ["train", str(job)])
     assert result.exit_code == 0, result.output
     reported = objects(result.stderr)
-    assert all(one["at"].endswith("+00:00") and one["level"] == "info" for one in reported)
-    progress = [one for one in reported if one["message"] == "progress"][-1]
+    assert all(entry["at"].endswith("+00:00") and entry["level"] == "info" for entry in reported)
+    progress = [entry for entry in reported if entry["message"] == "progress"][-1]
     assert (progress["state"], progress["examples"], progress["store"]) == ("finished", 2_000, "ok")
 
 

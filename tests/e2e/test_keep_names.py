@@ -91,7 +91,9 @@ def test_names_come_with_rows_and_go_with_them(tmp_path: Path, changes: dict[str
 def test_items_are_recommended_by_their_long_ids_but_placeholders_are_not(tmp_path: Path) -> None:
     urls = [f"https://news.example/{'é' * size}/{n}" for size in (12, 13, 300, 4_000) for n in "ab"]
     items = [*urls, 2**64 - 2, -7, "undefined", "x" * 9_000]
-    shown = [{**one, "item": item} for one, item in zip(records(len(items)), items, strict=True)]
+    shown = [
+        {**record, "item": item} for record, item in zip(records(len(items)), items, strict=True)
+    ]
     file = shop_job(tmp_path, shown, serve=SERVE, train={"batch_size": 5, "shards": 2})
     _, _, recommend = kept(file)
     assert sorted(recommend(1, 20)) == sorted([*urls, str(2**64 - 2), "-7"])

@@ -107,8 +107,8 @@ def test_no_prediction_depends_on_a_label_that_had_not_arrived(tmp_path, most_de
     ts, known, labels = (log[name].to_numpy() for name in ("ts", "known", "click"))
     flipped = np.where((known > now_s) | (ts >= now_s), 1 - labels, labels)
     runs = [
-        Replay(plan_of(tmp_path, one, **WITH_STATE))
-        for one in (log, log.set_column(4, "click", pa.array(flipped)))
+        Replay(plan_of(tmp_path, table, **WITH_STATE))
+        for table in (log, log.set_column(4, "click", pa.array(flipped)))
     ]
     first, second = (np.array(run.by_record(run.served)) for run in runs)
     assert (first == second)[ts <= now_s].all()
@@ -169,7 +169,7 @@ def test_a_shard_that_is_killed_twice_loses_and_repeats_nothing(tmp_path):
 
 def test_every_process_warms_up_for_a_stacked_model(tmp_path):
     plan = plan_of(tmp_path, clicks(), **WITH_STATE, train={"standbys": 1})
-    assert {"quantiles", "stacking"} <= {one.name for one in plan.shards[0].dense}
+    assert {"quantiles", "stacking"} <= {variable.name for variable in plan.shards[0].dense}
     warm_up_shard(plan.shards[0])
     for role in get_args(ProcessRole):
         warm_up(plan, role)
@@ -231,7 +231,7 @@ def test_waiting_on_disk_changes_nothing_and_is_cleaned_up(tmp_path, monkeypatch
         monkeypatch.setattr(module, "SEGMENT_RECORDS", 1_000)
     plan = plan_of(tmp_path)
     files = plan.train.waiting.of(*plan.source.partitions())
-    run = Replay(plan, before_close=lambda: [int(one.stem) for one in files.glob("*.done")])
+    run = Replay(plan, before_close=lambda: [int(path.stem) for path in files.glob("*.done")])
     assert run.served == expected.served
     assert min(run.last) >= 8
     assert not files.parent.exists()
@@ -247,7 +247,7 @@ def test_several_workers_never_see_a_label_of_the_future(tmp_path):
     for number in range(4):
         pq.write_table(log.slice(1_000 * number, 1_000), tmp_path / f"{number}.parquet")
     sections = {"statistics": {"of": ["item"], "windows": ["7d"]}}
-    one, several = (
+    single, several = (
         Replay(plan_of(tmp_path, **sections, train={"workers": n, "shards": n})) for n in (1, 3)
     )
     names = plan_of(tmp_path, **sections).examples.features.layout.numbers
@@ -259,8 +259,8 @@ def test_several_workers_never_see_a_label_of_the_future(tmp_path):
         return np.array([np.frombuffer(dense, np.float32)[at] for _, dense in found])
 
     assert several.progress.examples == len(log)
-    assert (counts(several) <= counts(one)).all()
-    assert np.mean(counts(several) == counts(one)) > 0.8
+    assert (counts(several) <= counts(single)).all()
+    assert np.mean(counts(several) == counts(single)) > 0.8
 
 
 def test_bad_records_and_duplicates_are_counted_once(tmp_path):
@@ -273,7 +273,7 @@ def test_bad_records_and_duplicates_are_counted_once(tmp_path):
     assert sorted({*range(400)} - {*run.offsets}) == [10, 20, 30, 40, 50, 61, 300]
     assert (run.progress.examples, run.progress.repeated, run.progress.passed_over) == (393, 2, 0)
     bad = [json.loads(line) for line in (tmp_path / "bad.txt").read_text().splitlines()]
-    assert [one["offset"] for one in bad] == [10, 20, 30, 40, 50]
+    assert [record["offset"] for record in bad] == [10, 20, 30, 40, 50]
     assert bad[0]["reason"] == "label.known_at is missing"
     assert "@trilith" not in str(bad)
     both = Replay(plan_of(tmp_path, source=source, label={**KNOWN_AT, "delay": "1m"}))
@@ -314,14 +314,17 @@ def test_a_burst_of_labels_is_shuffled_but_slates_stay_together(tmp_path):
 def test_lists_several_labels_and_sampled_negatives(tmp_path):
     log, rng = clicks(600), np.random.default_rng(1)
     lists = {"item_id": rng.integers(9, size=(600, 3)), "click": rng.integers(2, size=(600, 3))}
-    listed = pa.table({**log.to_pydict(), **{name: one.tolist() for name, one in lists.items()}})
+    listed = pa.table(
+        {**log.to_pydict(), **{name: values.tolist() for name, values in lists.items()}}
+    )
     sections = {"explode": {"columns": ["item_id", "click"]}, "statistics": "auto"}
     whole = Replay(plan_of(tmp_path, listed, **sections))
     assert sorted(whole.offsets) == np.repeat(np.arange(600), 3).tolist()
     sampled = Replay(plan_of(tmp_path, **sections, negatives={"keep": 0.3}))
     assert 900 < len(sampled.offsets) < 1_400
     inputs = [
-        {repr(one) for one in zip(run.offsets, run.inputs, strict=True)} for run in (sampled, whole)
+        {repr(pair) for pair in zip(run.offsets, run.inputs, strict=True)}
+        for run in (sampled, whole)
     ]
     assert inputs[0] < inputs[1]
     labels = [

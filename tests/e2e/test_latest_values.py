@@ -53,7 +53,9 @@ def clicks(rng: np.random.Generator) -> list[Click]:
 
 def trained(folder: Path, files: dict[str, list[Click]], **train: Any) -> Plan:
     for name, own in files.items():
-        lines = [f"{one.ts},{one.user},{one.item},{one.brand},{one.brand},1\n" for one in own]
+        lines = [
+            f"{event.ts},{event.user},{event.item},{event.brand},{event.brand},1\n" for event in own
+        ]
         (folder / name).write_text("".join(["ts,user,item,brand,picture,clicked\n", *lines]))
     text = job_text(
         source={"format": "csv", "path": str(folder / "*.csv")},
@@ -74,9 +76,11 @@ def trained(folder: Path, files: dict[str, list[Click]], **train: Any) -> Plan:
 
 def assert_latest(plan: Plan, stream: list[Click]) -> None:
     """Compare a replica of the store with the stream, which is sorted by time and otherwise keeps its order."""
-    latest_first = sorted(stream, key=lambda one: one.ts)[::-1]
-    brands = [next(one.brand for one in latest_first if one.item == item) for item in IDS]
-    histories = [[one.item for one in latest_first if one.user == user][:LAST] for user in IDS]
+    latest_first = sorted(stream, key=lambda event: event.ts)[::-1]
+    brands = [next(event.brand for event in latest_first if event.item == item) for item in IDS]
+    histories = [
+        [event.item for event in latest_first if event.user == user][:LAST] for user in IDS
+    ]
 
     stored = open_checkpoint(plan, plan.store_url, None, print)
     nothing = pa.nulls(len(IDS))
@@ -109,4 +113,4 @@ def test_several_workers_follow_the_order_of_the_files(tmp_path: Path) -> None:
     rng = np.random.default_rng(seed_of())
     files = {f"day-{day}.csv": clicks(rng) for day in (2, 3, 10)}
     plan = trained(tmp_path, files, workers=3, shards=2)
-    assert_latest(plan, [one for own in files.values() for one in own])
+    assert_latest(plan, [event for own in files.values() for event in own])

@@ -45,7 +45,7 @@ def run_until(job: Path, steps: dict[int, Callable[[], None]], last: int) -> Run
     left = dict(steps)
 
     def look(progress: RunProgress) -> None:
-        for examples in [each for each in left if progress.examples >= each]:
+        for examples in [threshold for threshold in left if progress.examples >= threshold]:
             left.pop(examples)()
         if progress.examples >= last:
             stop.set()

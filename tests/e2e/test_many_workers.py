@@ -106,7 +106,7 @@ def test_statistics_and_histories_are_fresh_and_never_from_the_future(paging, sh
     assert missing.max() <= 2 * 64
     assert found["batches_behind"] == 0
     assert 0 < found["event_time_spread_s"] < 200
-    samples = {one.name: one.samples for one in JobMetrics(lambda: snapshot).collect()}
+    samples = {family.name: family.samples for family in JobMetrics(lambda: snapshot).collect()}
     assert samples["trilith_training_event_time_spread_seconds"][0].value > 0
     assert len(samples["trilith_training_gradient_delay_batches"]) == 1
 
@@ -153,7 +153,7 @@ def test_batches_with_statistics_grow_with_several_workers():
     for _, batches in open_stream(
         plan, SystemClock(), StreamRequest(["synthetic-0"], [{}], windows=windows)
     ):
-        sizes += [one.batch.size for one in batches]
+        sizes += [prepared.batch.size for prepared in batches]
     assert sizes[:14] == [32] * 4 + [64] * 2 + [128] * 8
 
 

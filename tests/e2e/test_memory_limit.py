@@ -36,16 +36,21 @@ def test_a_full_job_warns_serves_and_counts_once_through_a_failover(
     with started as job:
         job.until(
             "both are full",
-            lambda: sum("no longer grow" in one.text for one in job.target.status().problems) == 2,
+            lambda: (
+                sum("no longer grow" in problem.text for problem in job.target.status().problems)
+                == 2
+            ),
         )
         point = job.target.create_snapshot("full")
         job.target.failover(0)
         job.learn(2_000)
         job.target.rollback(point.epoch, {}, dry_run=False)
         job.learn(8_000)
-        job.until("it serves", lambda: any(one.ready for one in job.target.status().replicas))
+        job.until(
+            "it serves", lambda: any(replica.ready for replica in job.target.status().replicas)
+        )
         status = job.target.status()
-        assert [one.kind for one in status.problems].count("memory") == 2
+        assert [problem.kind for problem in status.problems].count("memory") == 2
         with PredictClient(status.replicas[0].address, timeout_s=60) as client:
             client.predict({"user_id": 1}, [{"item_id": 1}, {"item_id": 10**9}])
         with urlopen(f"{job.page_url.rstrip('/')}/metrics") as page:
@@ -54,7 +59,7 @@ def test_a_full_job_warns_serves_and_counts_once_through_a_failover(
         assert 'trilith_shard_memory_full_in_seconds{shard="0"} 0.0' in metrics
         job.stop()
     if fleet == "local":  # the fixture for Ray does not follow the log
-        assert any("no longer grow" in one for one in job.said)
+        assert any("no longer grow" in message for message in job.said)
     plan, manifest = resolve(load_job(tmp_path / "job.yaml")), newest(tmp_path)
     found, expected = counts(tmp_path, plan, manifest), Occurrences(plan).up_to(manifest.positions)
     assert 1_000 <= len(found) <= min(1_256, len(expected) / 3)
@@ -126,7 +131,7 @@ def test_every_way_of_training_keeps_the_limit(how, on_full):
     assert all(1 <= shard.budget.fill <= 1.25 for shard in shards)
     tables = [shard.table("default").stats() for shard in shards]
     lost = "rows_evicted" if on_full == "evict" else "occurrences_refused"
-    assert sum(one.rows + getattr(one, lost) for one in tables) == 900
+    assert sum(table.rows + getattr(table, lost) for table in tables) == 900
 
 
 @pytest.mark.parametrize("on_full", ["refuse", "evict"])

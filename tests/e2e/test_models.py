@@ -31,14 +31,14 @@ def test_a_candidate_takes_over_and_gives_back_while_users_ask(tmp_path: Path) -
         target.add_model(candidate, 0.5, new_columns=False)
         until(lambda: answers["candidate"] > 0)
         until(lambda: bool(run.coordinator.is_finished))
-        until(lambda: all(one.behind_s == 0.0 for one in target.models()))
+        until(lambda: all(model.behind_s == 0.0 for model in target.models()))
         live, other = target.promote("candidate", max_behind_s=60.0)
         assert (live.name, live.share, other.name, other.share) == ("candidate", 1.0, "champion", 0)
         before = answers["champion"]
         until(lambda: answers["candidate"] > 100)
         assert answers["champion"] <= before + 1  # which was under way
         # Both have learned from the same examples.
-        scores = {one.name: one.score for one in target.models()}
+        scores = {model.name: model.score for model in target.models()}
         assert scores["candidate"] is not None
         assert scores["champion"] is not None
         assert scores["champion"].examples == scores["candidate"].examples > 0
@@ -51,7 +51,7 @@ def test_a_candidate_takes_over_and_gives_back_while_users_ask(tmp_path: Path) -
         run.target.promote("champion", max_behind_s=60.0)
         run.target.remove_model("candidate")
         until(lambda: answers["champion"] > 10)
-        assert [one.name for one in run.target.models()] == ["champion"]
+        assert [model.name for model in run.target.models()] == ["champion"]
 
 
 def test_what_cannot_be_served_is_rejected_with_what_to_do(tmp_path: Path) -> None:
@@ -81,8 +81,10 @@ def test_what_cannot_be_served_is_rejected_with_what_to_do(tmp_path: Path) -> No
         target.add_model(past, 0.0, new_columns=False)
         until(lambda: is_ready(target, "past"))
         until(lambda: bool(run.coordinator.is_finished))
-        until(lambda: max(one.behind_s or 0.0 for one in target.models()) > 0.0)
-        until(lambda: "ended" in [one.trainer and one.trainer.state for one in target.models()])
+        until(lambda: max(model.behind_s or 0.0 for model in target.models()) > 0.0)
+        until(
+            lambda: "ended" in [model.trainer and model.trainer.state for model in target.models()]
+        )
         with pytest.raises(
             SpecError, match="its job has ended: start it again, or allow the lag with"
         ):
@@ -98,4 +100,4 @@ def test_what_cannot_be_served_is_rejected_with_what_to_do(tmp_path: Path) -> No
             target.promote("x", max_behind_s=60.0)
         with pytest.raises(SpecError, match="cannot be removed"):
             target.remove_model("champion")
-        assert [one.name for one in target.models()] == ["champion", "wider"]
+        assert [model.name for model in target.models()] == ["champion", "wider"]

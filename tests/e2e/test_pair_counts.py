@@ -58,8 +58,8 @@ def mean_error(job):
     pairs = zip(rows(out), LOG, strict=True)
     return np.mean(
         [
-            abs(float(row.get("probability") or row["prediction"]) - one["click"])
-            for row, one in pairs
+            abs(float(row.get("probability") or row["prediction"]) - record["click"])
+            for row, record in pairs
         ]
     )
 
@@ -159,6 +159,8 @@ def test_a_job_with_nothing_to_count_is_rejected(tmp_path):
 
 
 def test_the_default_model_warns_about_undeclared_slates_of_two():
-    log = [one | {"ts": FIRST_S + at // 2, "user": at // 2} for at, one in enumerate(LOG[:301])]
+    log = [
+        record | {"ts": FIRST_S + at // 2, "user": at // 2} for at, record in enumerate(LOG[:301])
+    ]
     with pytest.warns(trilith.DataWarning, match="same ts and user"):
         trilith.Model(label="click", time="ts", features=[USER, ITEM]).fit(log)

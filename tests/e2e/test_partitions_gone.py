@@ -49,7 +49,7 @@ def plan_for(logs: Path) -> Plan:
 def checkpoint(*positions: Positions) -> Manifest:
     """One whose shards have learned so far."""
     at = Cursor(7, 1)
-    chains = tuple(ShardChain(i, at, (), each) for i, each in enumerate(positions))
+    chains = tuple(ShardChain(i, at, (), offsets) for i, offsets in enumerate(positions))
     return Manifest(
         at, "m", describe(plan_of(Job()).shards), chains, positions[0], event_ts_us=0, created_us=0
     )
@@ -69,6 +69,6 @@ def test_what_some_shard_lacks_of_a_file_that_is_gone_is_counted_as_lost(logs: P
     found: list[MicroBatch] = []
     with pytest.raises(SourceError, match=r"1\.csv at record \d+: the file is gone"):
         found.extend(stream)
-    lost = [one.offset for batch in found for one in batch.rejected if one.reason == LOST]
+    lost = [record.offset for batch in found for record in batch.rejected if record.reason == LOST]
     assert lost == list(range(12, 30))
     assert sum(len(batch.places) for batch in found) == 40

@@ -94,8 +94,8 @@ def test_a_run_that_goes_on_with_other_shards_ends_as_one_that_never_stopped(tmp
             )
             train(job)
         return {
-            name: one.tolist()
-            for name, one in stored(job).read_replica(SystemClock()).read({}).dense.items()
+            name: weights.tolist()
+            for name, weights in stored(job).read_replica(SystemClock()).read({}).dense.items()
         }
 
     whole = dense_after("whole", (601, 1))

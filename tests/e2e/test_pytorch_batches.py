@@ -31,7 +31,9 @@ def test_empty_histories_and_single_examples_are_trained_on_and_served(tmp_path,
     predictor = stored(job).predictor(SystemClock())
     examples = [{"user": "new", "item": "i7"}, *records(3)]
     together = predictor.predict(query(predictor, {}, examples)).probabilities
-    alone = [predictor.predict(query(predictor, {}, [one])).probabilities[0] for one in examples]
+    alone = [
+        predictor.predict(query(predictor, {}, [example])).probabilities[0] for example in examples
+    ]
     assert alone == pytest.approx(together, abs=1e-6)
 
 
@@ -77,7 +79,7 @@ def test_a_module_with_its_own_batch_statistics_is_reported_and_survives_one_exa
 def test_a_batch_norm_keeps_the_variance_between_users_if_each_batch_is_one_slate(
     tmp_path, slate
 ) -> None:
-    shown = [{**one, "age": at // slate % 2 * 4} for at, one in enumerate(records(1_280))]
+    shown = [{**record, "age": at // slate % 2 * 4} for at, record in enumerate(records(1_280))]
     features = [USER, {"name": "age", "kind": "numeric", "scale": 1}]
     job = module_job(tmp_path, shown, "Normalized", features=features, train={"batch_size": slate})
     train(job)

@@ -33,7 +33,7 @@ LOOP = {
     "serve": {"listen": "127.0.0.1:0", "sync_interval": "50ms", "impressions": {"item": "item"}},
 }
 # Each page shows three items to one user.
-LOG = [{**one, "page": at // 3, "user": at // 3 % 12} for at, one in enumerate(records(600))]
+LOG = [{**record, "page": at // 3, "user": at // 3 % 12} for at, record in enumerate(records(600))]
 
 
 def job_in(folder, **changes):
@@ -63,7 +63,7 @@ def reported(command, job, *options):
     result = run(command, job, "--json", job.parent / "out.json", "--no-report", *options)
     assert result.exit_code == 0, result.output
     recipe = json.loads((job.parent / "out.json").read_text())["recipe"]
-    assert all(one["reason"] in result.stdout for one in recipe.values())
+    assert all(decision["reason"] in result.stdout for decision in recipe.values())
     return recipe
 
 
@@ -117,11 +117,11 @@ def test_copies_of_a_model_keep_the_roles_that_came_from_its_data(tmp_path):
         assert result.exit_code == 0, result.output
     assert recipe_in(store) == recipe
     pickled = pickle.loads(pickle.dumps(model))  # noqa: S301
-    for at, one in enumerate(
+    for at, restored in enumerate(
         (pickled, copy.deepcopy(model), trilith.load(store, checkpoint="kept"))
     ):
-        assert saved_recipe(one, tmp_path / str(at)) == recipe
-    swapped = [{**one, "user": one["item"], "item": one["user"]} for one in LOG]
+        assert saved_recipe(restored, tmp_path / str(at)) == recipe
+    swapped = [{**record, "user": record["item"], "item": record["user"]} for record in LOG]
     train(shop_job(tmp_path, swapped, **MODEL | SLATES, init_from={"store": str(store)}))
     assert recipe_in(tmp_path / "store") == recipe
 

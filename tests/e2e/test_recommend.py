@@ -134,8 +134,8 @@ def test_a_catalog_that_is_behind_returns_nothing_that_expired_or_changed(
         "long" * 2_100: "b0",
     }
     later = [
-        {**one, "item": item, "brand": left[item], "click": 0}
-        for one, item in zip(records(950)[600:], [*left] * 50, strict=True)
+        {**record, "item": item, "brand": left[item], "click": 0}
+        for record, item in zip(records(950)[600:], [*left] * 50, strict=True)
     ]
     job = shop_job(tmp_path, records(600) + later, **settings)
     train(job)
@@ -161,20 +161,20 @@ def shop(tmp_path_factory):
     ("where", "passes"),
     [
         ({}, lambda _: True),
-        ({"brand": "b1"}, lambda one: one["brand"] == "b1"),
-        ({"brand": [f"b{n}" for n in range(3, 30)]}, lambda one: one["brand"] >= "b3"),
+        ({"brand": "b1"}, lambda item: item["brand"] == "b1"),
+        ({"brand": [f"b{n}" for n in range(3, 30)]}, lambda item: item["brand"] >= "b3"),
         (
             {"brand": Not(["b1", "b2"]), "price": Between(2, 2.75)},
-            lambda one: one["price"] in (2, 2.25),
+            lambda item: item["price"] in (2, 2.25),
         ),
-        ({"price": Between(at_most=1)}, lambda one: one["price"] == 1),
-        ({"price": 1.25}, lambda one: one["price"] == 1.25),
+        ({"price": Between(at_most=1)}, lambda item: item["price"] == 1),
+        ({"price": 1.25}, lambda item: item["price"] == 1.25),
         ({"brand": "none"}, lambda _: False),
     ],
 )
 def test_filters_histories_and_exclusions_leave_the_best_of_the_rest(shop, where, passes) -> None:
     client, _ = shop
-    had = [one["item"] for one in records() if one["user"] == 3 and one["click"]][-4:]
+    had = [record["item"] for record in records() if record["user"] == 3 and record["click"]][-4:]
     everything = client.predict({"user": 3}, [{"item": item} for item in ALL])
     best = [
         item

@@ -54,8 +54,8 @@ def then(events, pairs, pause_s=0):
 
 def plan_of(folder, events, file_of=lambda *_: 0, **changes):
     """Write the events to files, numbered by file_of(user, item, time), and return the job's plan."""
-    for number in {file_of(*one) for one in events}:
-        lines = [",".join(map(str, one)) for one in events if file_of(*one) == number]
+    for number in {file_of(*event) for event in events}:
+        lines = [",".join(map(str, event)) for event in events if file_of(*event) == number]
         (folder / f"part-{number}.csv").write_text("\n".join(["user,item,time", *lines, ""]))
     keys = {
         "source": {"format": "csv", "path": "part-*.csv"},
@@ -88,7 +88,7 @@ def state_of(run):
 
 def wait_until_served(client, events):
     def newest_us():
-        return min(one.event_ts_us for one in client.recommend({}, 1).version.shards)
+        return min(shard.event_ts_us for shard in client.recommend({}, 1).version.shards)
 
     until(lambda: newest_us() >= events[-1][2] * 10**6, "the last event is served")
 
@@ -144,7 +144,7 @@ def test_appended_events_change_the_recommendations(tmp_path):
 
 
 def test_idle_users_and_items_expire_from_every_table(tmp_path):
-    features = [{**one, "ttl": "1h"} for one in FEATURES]
+    features = [{**feature, "ttl": "1h"} for feature in FEATURES]
     # The first item of the ring stays alive, and so do its lists, which name expired items.
     events = then(walks(), [(5_000, RING[0])] * 50, pause_s=3_000)
     events = then(events, [(5_001, BESTSELLER), (1, 8)], pause_s=3_000)
@@ -181,13 +181,13 @@ def test_restarts_compaction_and_ps_admin_keep_every_bit(tmp_path, monkeypatch):
 
     admin("verify")
     admin("inspect", "slot", "item")
-    tables = {one["table"]: one for one in admin("diff", "at-1000", "at-1500")["tables"]}
+    tables = {table["table"]: table for table in admin("diff", "at-1000", "at-1500")["tables"]}
     assert tables["default"]["largest_change"] > 0
     assert (tables[NEIGHBORS]["changed"] > 0, tables[NEIGHBORS]["largest_change"]) == (True, None)
-    assert not any(one["changed"] for one in admin("diff", "at-1500", "at-1500")["tables"])
+    assert not any(table["changed"] for table in admin("diff", "at-1500", "at-1500")["tables"])
     admin("export", "at-1500", "parquet", "--format", "parquet")
     rows = pq.read_table("parquet/rows-default.parquet").to_pylist()
-    counts = {one["id"]: one["weights"][0] for one in rows if one["feature"] == "item"}
+    counts = {row["id"]: row["weights"][0] for row in rows if row["feature"] == "item"}
     assert counts == Counter(item for _, item, _ in events)
 
     admin("export", "at-1500", "copy")

@@ -129,7 +129,7 @@ def test_adding_an_attribute_and_a_guest_keeps_the_ranker_and_the_scores(tmp_pat
     rows = {row.tobytes() for row in ranker(later)}
     assert len(ranker(later)) == len(ranker(before)) + 3
     assert rows >= {row.tobytes() for row in ranker(before)}
-    old, new = (one.recommend("u1") for one in (before, later))
+    old, new = (model.recommend("u1") for model in (before, later))
     assert new.items == old.items
     np.testing.assert_allclose(new.probabilities, old.probabilities, rtol=1e-4)
 

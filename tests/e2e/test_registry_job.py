@@ -109,18 +109,25 @@ def test_the_same_records_as_json_avro_and_protobuf_give_the_same_model(
     protobuf = registry.protobuf(kinds("Click"))
     written = {
         "json": [
-            json.dumps({**one, "at": one["at"].isoformat(), "price": float(one["price"])}).encode()
-            for one in clicks
+            json.dumps(
+                {**click, "at": click["at"].isoformat(), "price": float(click["price"])}
+            ).encode()
+            for click in clicks
         ],
         "avro": list(map(avro, clicks)),
         "protobuf": [
-            protobuf({**one, "price": {"value": int(one["price"] * 100).to_bytes(2), "scale": 2}})
-            for one in clicks
+            protobuf(
+                {**click, "price": {"value": int(click["price"] * 100).to_bytes(2), "scale": 2}}
+            )
+            for click in clicks
         ],
     }
     ids = ("user.id", "user.age", "kind", "params.page", "score", "price")
     features = [
-        *({"name": f"id{n}", "kind": "categorical", "column": one} for n, one in enumerate(ids)),
+        *(
+            {"name": f"id{n}", "kind": "categorical", "column": column}
+            for n, column in enumerate(ids)
+        ),
         {"name": "tags", "kind": "multi_valued"},
         {"name": "price", "kind": "numeric"},
         {"name": "score", "kind": "numeric"},

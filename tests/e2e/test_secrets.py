@@ -74,7 +74,9 @@ def test_a_token_opens_one_service_and_no_secret_gets_out(tmp_path: Path) -> Non
                     outputs.append(f"{rejection!r} {rejection}")
                 else:
                     assert owner == service
-        outputs += [" ".join(one.info["cmdline"] or ()) for one in psutil.process_iter(["cmdline"])]
+        outputs += [
+            " ".join(process.info["cmdline"] or ()) for process in psutil.process_iter(["cmdline"])
+        ]
         shown = CliRunner(env=job.environment).invoke(app, ["job", "validate", str(file), "--json"])
         assert shown.exit_code == 0, shown.output
         outputs.append(shown.output)

@@ -82,7 +82,10 @@ def served(job, changes=None):
     )
     changes = ports | {("status_page", "listen"): page} | (changes or {})
     with serving(resolve(load_job(job, changes=changes), follow=True)) as run:
-        yield *(Site(one.http_url) for one in run.fleet.replica_processes), Web(f"http://{page}")
+        yield (
+            *(Site(replica.http_url) for replica in run.fleet.replica_processes),
+            Web(f"http://{page}"),
+        )
 
 
 def close_windows(sites, page, requests):
@@ -105,7 +108,7 @@ def close_windows(sites, page, requests):
 def examples(job):
     """Return the impressions with their final labels."""
     joined = records(job.parent / "runs" / "data-online" / job.name, "examples")
-    return [one for one in joined if one.get("model_name")]
+    return [example for example in joined if example.get("model_name")]
 
 
 def test_the_unedited_job_learns_from_clicks_and_resumes(tmp_path):
@@ -197,7 +200,7 @@ def test_pages_reports_random_slates_and_the_status_page(tmp_path):
             paged, token = paged + slate["items"], slate.get("next_page", "")
         assert sorted(paged) == sorted(ITEMS)
         capped = site.slate("eve", max_per={"author": 1})["items"]
-        assert sorted(ITEMS.index(one) % 5 for one in capped) == [*range(5)]
+        assert sorted(ITEMS.index(item) % 5 for item in capped) == [*range(5)]
 
         slate = site.slate("bob", will_report=True, request_id="reported")
         shown = slate["items"][3], slate["items"][0]
@@ -210,15 +213,21 @@ def test_pages_reports_random_slates_and_the_status_page(tmp_path):
 
     assert (metrics["loop_catalog_items"], metrics["loop_coverage"]) == (len(ITEMS), 1)
     assert metrics["loop_new_item_wait_p50_s"] > 0
-    assert sum(one for name, one in metrics.items() if name.startswith("loop_clicks_from_")) == 41
+    assert (
+        sum(value for name, value in metrics.items() if name.startswith("loop_clicks_from_")) == 41
+    )
     assert (metrics["loop_clicks"], metrics["served_share"]) == (41, 1)
     assert "loop_lift" in metrics
-    reported = [one for one in examples(job) if one["request_id"] == "reported"]
-    assert {(one["item"], one["position"], one["click"]) for one in reported} == {
+    reported = [example for example in examples(job) if example["request_id"] == "reported"]
+    assert {(example["item"], example["position"], example["click"]) for example in reported} == {
         (shown[0], 0, 0),
         (shown[1], 1, 1),
     }
-    assert 3 < len({one["request_id"] for one in examples(job) if one["served_randomly"]}) < 28
+    assert (
+        3
+        < len({example["request_id"] for example in examples(job) if example["served_randomly"]})
+        < 28
+    )
 
 
 def test_two_models_challenge_a_feed_and_the_other_feed_is_promoted(tmp_path):
@@ -261,4 +270,4 @@ def test_two_models_challenge_a_feed_and_the_other_feed_is_promoted(tmp_path):
         until(lambda: clicked not in site.everything("eve"), "the promoted feed counts it too")
         assert close_windows([site], page, requests=32)["loop_clicks"] == 32
         assert page.unchecked("/status.json").body["quarantined"] == {}
-    assert {one["model_name"] for one in examples(job)} == {live["job"], *challengers}
+    assert {example["model_name"] for example in examples(job)} == {live["job"], *challengers}

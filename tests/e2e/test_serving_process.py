@@ -52,7 +52,14 @@ def served(start, job):
 def ready_replica(admin, other_than=None):
     def look():
         replicas = admin.status().replicas
-        return next((one for one in replicas if one.ready and one.serving_pid != other_than), None)
+        return next(
+            (
+                replica
+                for replica in replicas
+                if replica.ready and replica.serving_pid != other_than
+            ),
+            None,
+        )
 
     until(look)
     return look()
@@ -64,7 +71,7 @@ def model_at(target):
 
 
 def family_of(process):
-    return [one.pid for one in psutil.Process(process.pid).children(recursive=True)]
+    return [child.pid for child in psutil.Process(process.pid).children(recursive=True)]
 
 
 def test_the_child_has_priority_and_ends_with_the_job_however_that_ends(start, tmp_path) -> None:
@@ -118,7 +125,9 @@ def collector():
 
     class Collector(otlp_grpc.TraceServiceServicer):
         def Export(self, request, _context):  # noqa: N802
-            scopes = (scope for one in request.resource_spans for scope in one.scope_spans)
+            scopes = (
+                scope for resource in request.resource_spans for scope in resource.scope_spans
+            )
             names.extend(span.name for scope in scopes for span in scope.spans)
             return otlp.ExportTraceServiceResponse()
 

@@ -20,7 +20,7 @@ SINGLES, TRIPLES = [*range(300)], [at // 3 for at in range(300)]
 
 def plan_of(folder, pages, **changes):
     pairs = zip(records(len(pages)), pages, strict=True)
-    log = [{**one, "page": page, "user": page % 12} for one, page in pairs]
+    log = [{**record, "page": page, "user": page % 12} for record, page in pairs]
     return resolve(load_job(shop_job(folder, log, **MODEL | changes)))
 
 
@@ -36,7 +36,7 @@ def test_slates_of_one_record_give_the_plain_model(tmp_path, pages):
 
 
 def test_slates_without_an_item_feature_keep_all_statistics(tmp_path):
-    plain, plan = (plan_of(tmp_path, TRIPLES, features=[USER], **one) for one in ({}, BY_PAGE))
+    plain, plan = (plan_of(tmp_path, TRIPLES, features=[USER], **keys) for keys in ({}, BY_PAGE))
     assert names(plan) == (*names(plain), "view count size")
 
 

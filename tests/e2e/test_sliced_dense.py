@@ -55,8 +55,8 @@ def newest(store):
 def dense_in(store):
     """Return the weights and optimizer state of the newest checkpoint's whole variables."""
     return {
-        name: (one.weights.shape, one.weights.tobytes(), one.state.tobytes())
-        for name, one in newest(store).dense().items()
+        name: (delta.weights.shape, delta.weights.tobytes(), delta.state.tobytes())
+        for name, delta in newest(store).dense().items()
     }
 
 
@@ -64,7 +64,7 @@ def sliced_in(store):
     """Return the sliced variables of the newest checkpoint. Check that each is stored once, and in every shard."""
     reader = newest(store)
     keys = [reader.header(shard).dense for shard in range(len(reader.chains))]
-    [sliced] = {frozenset(one.name for one in map(slice_of, own) if one) for own in keys}
+    [sliced] = {frozenset(piece.name for piece in map(slice_of, own) if piece) for own in keys}
     assert not any(sliced & own.keys() for own in keys)
     return sliced
 
@@ -77,8 +77,8 @@ def job_of(folder, store, count, shards, **changes):
 
 def served(job):
     return {
-        name: one.tolist()
-        for name, one in stored(job).read_replica(SystemClock()).read({}).dense.items()
+        name: weights.tolist()
+        for name, weights in stored(job).read_replica(SystemClock()).read({}).dense.items()
     }
 
 
@@ -121,8 +121,8 @@ def test_a_first_layer_follows_changed_features(
         train(job)
         layouts.append(sliced_in(tmp_path / store))
         found.append((before_training, dense_in(tmp_path / store)))
-    assert [bool(one) for one in layouts] == [
-        threshold == 16 or BRAND in one for one in (before, after)
+    assert [bool(layout) for layout in layouts] == [
+        threshold == 16 or BRAND in layout for layout in (before, after)
     ]
     assert found[0] == found[1]
 
@@ -167,17 +167,19 @@ def test_exports_and_inspection_show_whole_variables(slice_from, tmp_path) -> No
     result = admin("snapshot", "export", epoch, tmp_path / "pq", "--format", "parquet", "-t", store)
     assert result.exit_code == 0, result.output
     exported = {
-        one["name"]: one for one in pq.read_table(tmp_path / "pq/dense.parquet").to_pylist()
+        row["name"]: row for row in pq.read_table(tmp_path / "pq/dense.parquet").to_pylist()
     }
     assert exported.keys() == weights.keys()
     assert exported["mlp.0.weight"]["values"] == [x for row in weights["mlp.0.weight"] for x in row]
 
     assert admin("reshard", "--shards", 3, "--yes", "-t", store).exit_code == 0
     diff = json.loads(admin("diff", epoch, epoch + 1, "--json", "-t", store).stdout)
-    assert {one["variable"]: one["how"] for one in diff["dense"]} == dict.fromkeys(weights, "same")
+    assert {change["variable"]: change["how"] for change in diff["dense"]} == dict.fromkeys(
+        weights, "same"
+    )
 
     facts = json.loads(run("job", "validate", job, "--json").stdout)["dense"]
-    assert sorted((one["name"], one["slices"]) for one in facts) == [
+    assert sorted((variable["name"], variable["slices"]) for variable in facts) == [
         (name, 2 if name == "mlp.0.weight" else 1) for name in sorted(weights)
     ]
 

@@ -34,8 +34,8 @@ pytestmark = pytest.mark.system
 BATCH = 300
 # Every third record lacks the label `odd`, and so does the whole first batch.
 LONGER = [
-    one | {"odd": one["user"] % 2 if at % 3 and at >= BATCH else None}
-    for at, one in enumerate(records(5 * BATCH))
+    record | {"odd": record["user"] % 2 if at % 3 and at >= BATCH else None}
+    for at, record in enumerate(records(5 * BATCH))
 ]
 RECORDS = LONGER[:-BATCH]
 FM, DEEP = {"kind": "fm", "dim": 2}, {"kind": "deepfm", "dim": 2, "hidden": [4]}
@@ -76,7 +76,7 @@ def check_inference(job, predictor):
     request = reader.decode(named_request(context, items).SerializeToString())
     fast = predictor.predict_features(reader.features(request, FIRST_S * 1_000_000))
     file, out = job.with_name("new.jsonl"), job.with_name("scored.csv")
-    file.write_text("".join(json.dumps(context | one) + "\n" for one in items))
+    file.write_text("".join(json.dumps(context | item) + "\n" for item in items))
     result = run("score", job, file, "--out", out)
     assert result.exit_code == 0, result.output
     for label, values in (expected.heads or {"": expected.probabilities}).items():
@@ -134,7 +134,7 @@ def test_registered_stages_run_on_every_path(tmp_path, registry, model, shards):
     registry += [Tripled, PlusMeanLabel]
     job = check_every_path(tmp_path, model=model, shards=shards)
     check_export(job)
-    mean = np.mean([one["click"] for one in RECORDS])
+    mean = np.mean([record["click"] for record in RECORDS])
     assert variables(job)["mean_label"] == pytest.approx([len(RECORDS), mean], rel=1e-3)
 
 
@@ -143,8 +143,8 @@ def test_a_registered_stage_runs_on_single_records(registry, stage):
     def prediction():
         features = [USER, {"name": "age", "kind": "numeric"}]
         model = trilith.Model("logistic", label="click", features=features)
-        for one in RECORDS[:30]:
-            model.learn_one(one)
+        for record in RECORDS[:30]:
+            model.learn_one(record)
         found = model.predict_one(RECORDS[0])
         assert found == pytest.approx(model.predict(RECORDS[:1])[0], abs=1e-5)
         return found

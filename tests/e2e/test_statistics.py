@@ -145,7 +145,7 @@ def site(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 def said(*arguments: object) -> str:
     """What a command of `trilith` prints."""
-    result = CliRunner().invoke(app, [str(one) for one in arguments])
+    result = CliRunner().invoke(app, [str(argument) for argument in arguments])
     assert result.exit_code == 0, result.output
     return result.stdout
 
@@ -167,7 +167,7 @@ def test_an_operator_reads_what_was_counted_of_an_id(site: Path) -> None:
 def test_an_explanation_has_a_line_for_all_that_was_counted_of_an_id(site: Path) -> None:
     example = "user=3,article=7,section=1"
     found = json.loads(said("explain", site / "job.yaml", "-c", example, "--json"))
-    parts = {one["feature"]: one["contribution"] for one in found["contributions"]}
+    parts = {entry["feature"]: entry["contribution"] for entry in found["contributions"]}
     assert {"user", "article", "section", "article, as counted"} <= parts.keys()
     assert len(parts) < 20
     assert found["baseline"] + sum(parts.values()) == pytest.approx(found["logit"], abs=1e-3)

@@ -135,6 +135,6 @@ def test_a_recommender_shows_only_top_k_metrics_and_keeps_them_when_it_resumes(t
 )
 def test_commands_that_need_a_label_reject_a_recommender(tmp_path, command):
     job = str(job_of(tmp_path, RECOMMENDER))
-    result = CliRunner().invoke(app, [job if one == "JOB" else one for one in command.split()])
+    result = CliRunner().invoke(app, [job if word == "JOB" else word for word in command.split()])
     assert result.exit_code == 2
     assert "a recommender scores no given rows" in result.output

@@ -27,7 +27,7 @@ __all__ = ["start"]
 def reported(run: LocalRun) -> list[tuple[str, str]]:
     """What the page calls wrong with the job behind the model that answers."""
     found = problems_of(run.job.snapshot())
-    return [(one.level, one.text) for one in found if "The live model" in one.text]
+    return [(problem.level, problem.text) for problem in found if "The live model" in problem.text]
 
 
 def state_of(model: ServedModel) -> str:
@@ -51,7 +51,7 @@ def test_the_death_of_the_job_behind_the_model_that_answers_is_told(
     ):
         run.target.add_model(candidate, 0.0, new_columns=False)
         until(lambda: is_ready(run.target, "candidate"))
-        until(lambda: all(one.behind_s == 0.0 for one in run.target.models()))
+        until(lambda: all(model.behind_s == 0.0 for model in run.target.models()))
         run.target.promote("candidate", max_behind_s=60.0)
         until(lambda: state_of(run.target.status().models[0]) == "alive")
         assert reported(run) == []  # its stream has ended, and it lives

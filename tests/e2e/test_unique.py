@@ -34,9 +34,9 @@ def learned(file: Path, most: int | None = None) -> tuple[RunProgress, dict[int,
         progress = run.run(threading.Event())
         rows = rows_of(run, "default")
         weights = {
-            fid: one.weights[at].tobytes()
-            for one in rows
-            for at, fid in enumerate(one.fids.tolist())
+            fid: delta.weights[at].tobytes()
+            for delta in rows
+            for at, fid in enumerate(delta.fids.tolist())
         }
         return progress, weights, run.digest()
 

@@ -88,10 +88,10 @@ def test_examples_and_requests_have_the_vector_last_said_of_their_item(
     tmp_path, batch_size, shards
 ) -> None:
     rng, shown, known, expected, seen = np.random.default_rng(1), records(300, 20), {}, [], []
-    for one in shown:
-        one["look"] = rng.integers(-9, 9, 3).tolist() if rng.random() < 0.3 else None
-        known[one["item"]] = one["look"] or known.get(one["item"], [0, 0, 0])
-        expected.append(known[one["item"]])
+    for record in shown:
+        record["look"] = rng.integers(-9, 9, 3).tolist() if rng.random() < 0.3 else None
+        known[record["item"]] = record["look"] or known.get(record["item"], [0, 0, 0])
+        expected.append(known[record["item"]])
     features = [USER, {**ITEM, "ttl": "300s"}, {**LOOK, "unit_length": False}]
     job = shop_job(
         tmp_path, shown, features=features, train={"batch_size": batch_size, "shards": shards}
@@ -102,7 +102,11 @@ def test_examples_and_requests_have_the_vector_last_said_of_their_item(
     requested = query(predictor, {}, [{"item": item} for item in known])
     assert predictor.batch_of(requested).dense.tolist() == [*known.values()]
     explained = predictor.explain(query(predictor, {}, [{"item": "i1"}])).explanation
-    assert [one.feature for one in explained.contributions] == ["user", "item", "look"]
+    assert [contribution.feature for contribution in explained.contributions] == [
+        "user",
+        "item",
+        "look",
+    ]
 
 
 @pytest.mark.system
@@ -174,7 +178,7 @@ def test_each_text_is_encoded_once(tmp_path, monkeypatch) -> None:
     encoded, encode, seen = [], TextEncoder._encoded, []
     monkeypatch.setattr(TextEncoder, "_encoded", lambda *of: encoded.append(of[1]) or encode(*of))
     titles = ["red lamp", " lamp", None, "", "N/A"] * 30
-    shown = [{**one, "title": title} for one, title in zip(records(150), titles, strict=True)]
+    shown = [{**record, "title": title} for record, title in zip(records(150), titles, strict=True)]
     title = {"name": "title", "kind": "text", "encoder": "words", "size": 3}
     train(
         shop_job(tmp_path, shown, features=[USER, title]),

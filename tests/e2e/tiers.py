@@ -43,7 +43,9 @@ def learn_base(folder: Path, examples: int) -> int:
 
 def newest_number(url: str) -> int:
     """The number of the newest base in a store."""
-    return max(one.created_us for one in CheckpointCatalog(open_location(url)).snapshots())
+    return max(
+        snapshot.created_us for snapshot in CheckpointCatalog(open_location(url)).snapshots()
+    )
 
 
 def over_base(folder: Path, **changes: Any) -> Plan:

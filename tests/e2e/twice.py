@@ -24,7 +24,7 @@ def write_log(folder: Path, *, again: bool) -> None:
             "messageId": f"m-{n}",
             "at": FIRST_S + 20 * n,
             "user": f"u{rng.integers(9)}",
-            "items": [f"i{each}" for each in rng.integers(0, 7, 3)],
+            "items": [f"i{number}" for number in rng.integers(0, 7, 3)],
             "clicked": int(rng.integers(2)),
         }
         for n in range(RECORDS)

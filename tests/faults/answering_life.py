@@ -70,8 +70,8 @@ def block(epoch: int, rng: np.random.Generator) -> Block:
             )
         },
         dense={
-            name: DenseDelta(np.zeros(one.shape, np.float32), np.zeros(0, np.float32))
-            for name, one in make_model().dense_shapes().items()
+            name: DenseDelta(np.zeros(spec.shape, np.float32), np.zeros(0, np.float32))
+            for name, spec in make_model().dense_shapes().items()
         },
         filters={},
     )

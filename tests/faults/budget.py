@@ -70,9 +70,9 @@ class Budget:
                     for file, row in rows
                 ),
                 *(
-                    f"{one.upper()} {name}"
-                    for name, one in self.outcomes.items()
-                    if one in ("failed", UNFINISHED)
+                    f"{outcome.upper()} {name}"
+                    for name, outcome in self.outcomes.items()
+                    if outcome in ("failed", UNFINISHED)
                 ),
             ]
         )
@@ -109,11 +109,11 @@ class Selection:
         """Return the next test that fits into the time that is left, or None."""
         most_s = min(self._longest_s, left_s / _MARGIN)
         fitting = (
-            one
-            for one in self._left
-            if self._seconds.get(_function(one.name), one.assumed_s) <= most_s
+            case
+            for case in self._left
+            if self._seconds.get(_function(case.name), case.assumed_s) <= most_s
         )
-        case = min(fitting, key=lambda one: self._spent_s[one.kind], default=None)
+        case = min(fitting, key=lambda case: self._spent_s[case.kind], default=None)
         if case is not None:
             self._left.remove(case)
         return case

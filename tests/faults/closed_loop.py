@@ -107,11 +107,14 @@ def learned(admin: str) -> int:
 def joined(job: Path) -> dict[tuple[str, int], int]:
     """The label of each impression, by the definition."""
     columns = ("request_id", "item", "event_ts_us")
-    shown = {(one["request_id"], one["item"]): one for one in records(job, "impressions", columns)}
+    shown = {
+        (impression["request_id"], impression["item"]): impression
+        for impression in records(job, "impressions", columns)
+    }
     clicked = Counter[tuple[str, int]]()
-    for one in records(job, "actions", columns):
-        key = (one["request_id"], one["item"])
-        delay_us = one["event_ts_us"] - shown.get(key, one)["event_ts_us"]
+    for action in records(job, "actions", columns):
+        key = (action["request_id"], action["item"])
+        delay_us = action["event_ts_us"] - shown.get(key, action)["event_ts_us"]
         clicked[key] += key in shown and 0 <= delay_us <= WINDOW_S * 1e6
     return {key: int(clicked[key] > 0) for key in shown}
 
@@ -211,10 +214,14 @@ class ClosedLoop:
         self.process.terminate()
         self.process.join(60)
         assert self.process.exitcode == 0
-        examples = [one for one in records(self.job, "examples") if one.get("tally", NOT) == NOT]
-        found = Counter((one["request_id"], one["item"]) for one in examples)
+        examples = [
+            example for example in records(self.job, "examples") if example.get("tally", NOT) == NOT
+        ]
+        found = Counter((example["request_id"], example["item"]) for example in examples)
         assert found == Counter(list(wanted))
-        assert {(one["request_id"], one["item"]): one["click"] for one in examples} == wanted
+        assert {
+            (example["request_id"], example["item"]): example["click"] for example in examples
+        } == wanted
         assert sum(wanted.values()) > 0
         state = state_in(OfflineStore.at(self._store).manifest(None))
         assert state is not None

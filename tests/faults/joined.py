@@ -28,8 +28,11 @@ class Flow:
         self.records = streams(seed, impressions)
         self._log = LogStreams(folder, SystemClock())
         self._parts = [
-            [each[len(each) * i // parts : len(each) * (i + 1) // parts] for i in range(parts)]
-            for each in self.records
+            [
+                events[len(events) * i // parts : len(events) * (i + 1) // parts]
+                for i in range(parts)
+            ]
+            for events in self.records
         ]
 
     def grow(self) -> None:
@@ -69,8 +72,8 @@ def expected_of(policy: str, flow: Flow) -> Counter[Any]:
     """Request by request: the reference looks at all actions for each impression."""
     shown, acted = flow.records
     by_request: dict[str, tuple[list[Any], list[Any]]] = {}
-    for one in shown:
-        by_request.setdefault(one.request_id, ([], []))[0].append(one)
+    for impression in shown:
+        by_request.setdefault(impression.request_id, ([], []))[0].append(impression)
     for action in acted:
         by_request.setdefault(action.request_id, ([], []))[1].append(action)
     total = expected(SPECS[policy], [], [])

@@ -30,7 +30,7 @@ with tempfile.TemporaryDirectory(prefix="trilith-nursery-") as _folder:
         _job = write_job(Path(_folder), _stream, model=_model, shards=2, store=None)
         prepare(resolve(load_job(_job)))
 
-_shown, _acted = (records(each) for each in streams(0, 30))
+_shown, _acted = (records(events) for events in streams(0, 30))
 assert _shown is not None
 assert _acted is not None
 joining.compile_kernels(_shown, _acted)

@@ -99,12 +99,12 @@ def test_every_mutated_record_is_a_row_or_rejected(kind: str, tmp_path: Path) ->
         [file] = find_files(str(path))
         chunks = list(_READERS[kind].read(file, 0))
         for chunk in chunks:
-            known = {*chunk.offsets.tolist(), *(one.offset for one in chunk.rejected)}
+            known = {*chunk.offsets.tolist(), *(rejected.offset for rejected in chunk.rejected)}
             assert known <= set(range(chunk.span.begin, chunk.span.end))
             assert len(known) + chunk.skipped == chunk.span.end - chunk.span.begin
             chunk.columns.validate(full=True)
-            reasons.update(one.reason for one in chunk.rejected)
-        rejected = {one.offset for chunk in chunks for one in chunk.rejected}
+            reasons.update(rejected.reason for rejected in chunk.rejected)
+        rejected = {rejected.offset for chunk in chunks for rejected in chunk.rejected}
         ordinals = [i for i, line in enumerate(lines) if line not in {b"", b"\r"}]
         if kind != "multiline":  # there, a quote may join lines
             assert chunks[-1].span.end == len(ordinals)
@@ -158,7 +158,7 @@ def test_a_stored_record_is_rejected_if_its_text_is_none(suffix: str, tmp_path: 
         chunks = list(reader.read(file, 0))
         for chunk in chunks:
             consistent(chunk)
-        assert {one.offset for chunk in chunks for one in chunk.rejected} == {
+        assert {rejected.offset for chunk in chunks for rejected in chunk.rejected} == {
             i for i in range(_FILE_RECORDS) if not all(map(is_text, [users[i], *tags[i]]))
         }
 

@@ -67,9 +67,9 @@ def with_odd_value(rng: random.Random, value):
 
 def with_odd_bytes(rng: random.Random, data: bytes) -> bytes:
     at, to = sorted(rng.randrange(len(data) + 1) for _ in range(2))
-    one = bytes([rng.choice([*b'\0\r\n "%/:[\\{\x80\xff', rng.randrange(256)])])
+    byte = bytes([rng.choice([*b'\0\r\n "%/:[\\{\x80\xff', rng.randrange(256)])])
     return rng.choice(
-        [data[:at] + one + data[at + 1 :], data[:at] + data[to:], data[:to] + data[at:], data[:at]]
+        [data[:at] + byte + data[at + 1 :], data[:at] + data[to:], data[:to] + data[at:], data[:at]]
     )
 
 

@@ -58,6 +58,6 @@ def test_no_length_of_hang_changes_what_is_learned(
     try:
         side_by_side({name: partial(run, hangs[name]) for name, run in runs.items()})
     finally:
-        for name, one in hangs.items():
-            print(f"{name}: {len(one.done)} hangs, {', '.join(f'{s:.0f}' for s in one.done)} s")
-    record_property("hangs", sum(len(one.done) for one in hangs.values()))
+        for name, hang in hangs.items():
+            print(f"{name}: {len(hang.done)} hangs, {', '.join(f'{s:.0f}' for s in hang.done)} s")
+    record_property("hangs", sum(len(hang.done) for hang in hangs.values()))

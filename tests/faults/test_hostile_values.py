@@ -153,7 +153,7 @@ def test_no_value_raises_and_each_row_is_used_or_rejected(part: int) -> None:
             assert len({bad.reason for bad in made.bad_rows}) < 20
             chunk = EventChunk(Span("p", 0, ROWS), offsets, batch)
             left = reject_rows(chunk, {bad.row: bad.reason for bad in made.bad_rows})
-            assert all(each.record.encode() for each in left.rejected)
+            assert all(rejected.record.encode() for rejected in left.rejected)
         names, codes = encode(column)
         assert len(codes) == ROWS
         assert codes.max() < len(names)

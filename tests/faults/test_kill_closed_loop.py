@@ -46,7 +46,7 @@ def test_every_impression_is_learned_once_with_its_label(tmp_path: Path, *, coun
         time.sleep(PEACE_S)
         examples = loop.finish()
     if counts:
-        assert loop.counted() == (len(examples), sum(one["click"] for one in examples))
+        assert loop.counted() == (len(examples), sum(example["click"] for example in examples))
     elif ALL:
         assert gap_to_the_oracle(examples, loop.taste) < 0.01
 
@@ -67,15 +67,15 @@ def test_the_number_of_workers_may_change_at_each_kill(tmp_path: Path) -> None:
             loop.begin_again()
         time.sleep(2.0)
         examples = loop.finish()
-    assert sorted(one.name for one in (tmp_path / "events" / "examples").glob("?")) == [*"123"]
-    assert loop.counted() == (len(examples), sum(one["click"] for one in examples))
+    assert sorted(path.name for path in (tmp_path / "events" / "examples").glob("?")) == [*"123"]
+    assert loop.counted() == (len(examples), sum(example["click"] for example in examples))
 
 
 def gap_to_the_oracle(examples: list[dict[str, Any]], taste: ClickModel) -> float:
     """By how much the AUC of what was served in the last quarter is below what is possible."""
-    last = sorted(examples, key=lambda one: int(one["event_ts_us"]))[-len(examples) // 4 :]
+    last = sorted(examples, key=lambda example: int(example["event_ts_us"]))[-len(examples) // 4 :]
     columns = {
-        name: np.array([one[name] for one in last])
+        name: np.array([example[name] for example in last])
         for name in ("user", "item", "event_ts_us", "click", "score")
     }
     truth = taste.probability(columns["user"], columns["item"], columns["event_ts_us"])

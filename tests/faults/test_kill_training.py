@@ -137,9 +137,9 @@ def test_every_event_is_counted_once_whoever_is_killed(
         )
         for line in lines
     ]
-    for place, one in enumerate(records):
-        ids = {"user": one["user"], "item": one["item"]}
-        replay.count([Example(one["ts"], place, ids, (one["click"],))])
+    for place, record in enumerate(records):
+        ids = {"user": record["user"], "item": record["item"]}
+        replay.count([Example(record["ts"], place, ids, (record["click"],))])
     expected = replay.rows(records[-1]["ts"])
     found = ended.outcome["statistics"]
     assert {str(fid): found.get(str(fid)) for fid in expected} == {

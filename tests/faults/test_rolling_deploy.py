@@ -181,7 +181,9 @@ def test_no_call_fails_and_each_event_is_learned_once(tmp_path, start, record_pr
     until(lambda: sum(newest(tmp_path).positions.values()) >= len(once), "all is learned")
     assert old.end(signal.SIGTERM)[0] == 0
     for stream in ("impressions", "actions", "examples"):
-        assert Counter(one["request_id"] for one in records_of(events / stream)) == once, stream
+        assert Counter(record["request_id"] for record in records_of(events / stream)) == once, (
+            stream
+        )
     weights = counts(tmp_path, resolve(load_job(job)), newest(tmp_path))
     assert [times for fid, times in weights.items() if fid >> 48 == ITEM_SLOT] == [len(once)]
     standstill_s = max(b - a for a, b in pairwise(callers.learned_s) if a >= began_s)
@@ -190,4 +192,4 @@ def test_no_call_fails_and_each_event_is_learned_once(tmp_path, start, record_pr
     record_property("deploys", DEPLOYS)
     if ALL:
         assert standstill_s <= LONGEST_STANDSTILL_S
-        assert all(one["click"] == 1 for one in records_of(events / "examples"))
+        assert all(record["click"] == 1 for record in records_of(events / "examples"))

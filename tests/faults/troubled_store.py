@@ -76,9 +76,9 @@ class TroubledStore:
                 if not self._let_through():
                     break
                 server.sendall(data)
-            for one in (client, server):
+            for connection in (client, server):
                 with suppress(OSError):
-                    one.shutdown(socket.SHUT_RDWR)
+                    connection.shutdown(socket.SHUT_RDWR)
             answers.join()
 
     def _let_through(self) -> bool:

@@ -65,20 +65,22 @@ def served(job: Path, said: Path, **environment: str):
     command = [*TRILITH, "serve", job, "--plain"]
     with (
         said.open("w") as log,
-        subprocess.Popen(command, stderr=log, cwd=job.parent, env=os.environ | environment) as one,
+        subprocess.Popen(
+            command, stderr=log, cwd=job.parent, env=os.environ | environment
+        ) as process,
     ):
         try:
-            until(lambda: "Ctrl-C stops" in said.read_text() or one.poll() is not None)
-            assert one.poll() is None, said.read_text()
+            until(lambda: "Ctrl-C stops" in said.read_text() or process.poll() is not None)
+            assert process.poll() is None, said.read_text()
             web = Web(re.search(r"serving HTTP at (\S+)", said.read_text())[1])
             until(lambda: web.status("/readyz") == 200)
             target = re.search(r"serving small on (\S+:\d+)", said.read_text())[1]
             with Client([target], timeout_s=DEADLINE_S) as client:
                 yield web, client
-            one.send_signal(signal.SIGTERM)
-            assert one.wait(DEADLINE_S) == 0, said.read_text()
+            process.send_signal(signal.SIGTERM)
+            assert process.wait(DEADLINE_S) == 0, said.read_text()
         finally:
-            one.kill()
+            process.kill()
 
 
 def show_and_click(web: Web, client: Client) -> list[str]:
@@ -103,7 +105,7 @@ def test_a_job_with_precompiled_kernels_compiles_nothing(
     made = warm_up(*([] if is_image else [job, "--native"]), "--out", tmp_path / "made")
     assert made["kernels"] == made["added"] > 90
     assert (made["target"] in ("x86-64-v3", "generic")) == is_image
-    assert {one.name for one in tmp_path.iterdir()} == {"job.yaml", "made"}
+    assert {path.name for path in tmp_path.iterdir()} == {"job.yaml", "made"}
     # The folder must work at another path, and with other modification times.
     folder = shutil.copytree(tmp_path / "made", tmp_path / "kernels", copy_function=shutil.copyfile)
     shutil.rmtree(tmp_path / "made")

@@ -91,5 +91,5 @@ def test_growing_batches_change_no_prediction(model):
         return found
 
     growing, fixed = predictions(None), predictions({"batch_size": 1_024})
-    assert [len(one) for one in growing[:-1]] == [1_024] * 64 + [2_048] * 32 + [4_096] * 4
+    assert [len(batch) for batch in growing[:-1]] == [1_024] * 64 + [2_048] * 32 + [4_096] * 4
     assert np.array_equal(np.concatenate(growing), np.concatenate(fixed))

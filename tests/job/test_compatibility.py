@@ -149,8 +149,8 @@ def merged(keys, changes):
     if not isinstance(changes, dict):
         return changes
     keys = keys if isinstance(keys, dict) else {}
-    keys = keys | {key: merged(keys.get(key), one) for key, one in changes.items()}
-    return {key: one for key, one in keys.items() if one is not None}
+    keys = keys | {key: merged(keys.get(key), value) for key, value in changes.items()}
+    return {key: value for key, value in keys.items() if value is not None}
 
 
 def example(term):
@@ -173,12 +173,14 @@ def keys_with(*terms):
     if "label" in keys and "column" not in keys["label"]:  # another term has replaced this section
         label = keys.pop("label")
         if "labels" in keys:
-            keys["labels"] = [one | label for one in keys["labels"]]
-    return keys | {"features": [{"name": name, **one} for name, one in keys["features"].items()]}
+            keys["labels"] = [entry | label for entry in keys["labels"]]
+    return keys | {
+        "features": [{"name": name, **feature} for name, feature in keys["features"].items()]
+    }
 
 
 def model(keys):
-    source = {key: one for key, one in keys["source"].items() if key not in PLAIN["source"]}
+    source = {key: value for key, value in keys["source"].items() if key not in PLAIN["source"]}
     return trilith.Model(keys["model"], **keys | {"source": source})
 
 
@@ -234,7 +236,7 @@ def cases(*tables):
     """Yield the terms and the text of each rule, once for each choice among its alternatives."""
     for condition, rules in itertools.chain(*(table.items() for table in tables)):
         for settings, text in rules.items():
-            choices = [one.split(", ") for one in (*condition.split(" and "), settings)]
+            choices = [clause.split(", ") for clause in (*condition.split(" and "), settings)]
             for terms in itertools.product(*choices):
                 if terms not in UNTESTED:
                     marks = [pytest.mark.system] if ENTRY_POINTS.keys() & terms else []
@@ -247,7 +249,7 @@ ENTRY_POINTS["cluster without Kalman"] = ENTRY_POINTS["--cluster"]
 def run(terms):
     keys = keys_with(*terms)
     FILE.write_text(json.dumps(keys))
-    Path("rows.jsonl").write_text("".join(json.dumps(one) + "\n" for one in ROWS))
+    Path("rows.jsonl").write_text("".join(json.dumps(row) + "\n" for row in ROWS))
     for use, entry_point in ENTRY_POINTS.items():
         if use in terms:
             return entry_point(keys)
@@ -261,7 +263,7 @@ def _in_an_empty_folder(tmp_path, monkeypatch):
 
 @pytest.mark.parametrize(("terms", "text"), [*cases(REJECTED)])
 def test_a_rejected_combination_raises_its_reason(terms, text):
-    is_api = any(one.startswith(("Model", "argument", "challenger", "ONNX")) for one in terms)
+    is_api = any(term.startswith(("Model", "argument", "challenger", "ONNX")) for term in terms)
     with (
         warnings.catch_warnings(action="ignore"),
         pytest.raises((SpecError, SourceSpecError) if is_api else JobFileError) as caught,
@@ -275,8 +277,8 @@ def test_an_ignored_or_limited_setting_causes_one_warning(terms, text, caplog):
     with warnings.catch_warnings(record=True, action="always") as caught:
         returned = run(terms)
     notes = returned if isinstance(returned, list | tuple) else ()
-    reported = [*notes, *caplog.messages, *(str(one.message) for one in caught)]
-    assert sum(isinstance(one, str) and text in one for one in reported) == 1
+    reported = [*notes, *caplog.messages, *(str(warning.message) for warning in caught)]
+    assert sum(isinstance(message, str) and text in message for message in reported) == 1
 
 
 PAIRED = [

@@ -56,7 +56,9 @@ def test_a_reversed_log_is_reported_with_the_setting_that_sorts_it(
     note = "has its newest record first: set source.order_by: ts"
     assert all(note in output for output in outputs(tmp_path, records(200)[::-1]))
     assert not any(note in output for output in outputs(tmp_path, records(200)))
-    assert not any(note in each for each in outputs(tmp_path, records(200)[::-1], order_by="ts"))
+    assert not any(
+        note in output for output in outputs(tmp_path, records(200)[::-1], order_by="ts")
+    )
 
 
 def test_order_by_sorts_by_the_time_that_training_reads(tmp_path: Path) -> None:

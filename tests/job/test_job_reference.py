@@ -29,12 +29,12 @@ def keys_of(section: Any) -> dict[str, FieldInfo]:
         return section.model_fields
     names = vars(sys.modules[section.__module__])
     return {
-        one.name: FieldInfo.from_annotated_attribute(
-            eval(one.type, names) if isinstance(one.type, str) else one.type,  # noqa: S307
-            one,
+        field.name: FieldInfo.from_annotated_attribute(
+            eval(field.type, names) if isinstance(field.type, str) else field.type,  # noqa: S307
+            field,
         )
-        for one in fields(section)
-        if one.metadata  # fields without metadata are not job file keys
+        for field in fields(section)
+        if field.metadata  # fields without metadata are not job file keys
     }
 
 
@@ -72,7 +72,7 @@ def test_every_key_has_a_description_and_valid_examples(field: FieldInfo) -> Non
 
 
 def test_every_optimizer_setting_has_a_valid_example() -> None:
-    part = next(one for one in reference(job_schema()) if one.place == "tables.NAME.optimizer")
+    part = next(part for part in reference(job_schema()) if part.place == "tables.NAME.optimizer")
     assert part.kinds.keys() == OPTIMIZERS.keys()
     for kinds, keys in part.keys.items():
         for key in keys:

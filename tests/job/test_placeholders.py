@@ -26,15 +26,15 @@ def test_a_placeholder_forms_no_slate() -> None:
 def test_a_placeholder_has_no_history_or_attributes_and_marks_no_duplicate(tmp_path) -> None:
     users = [*PLACEHOLDERS, "anna"]
     shown = [
-        {**one, "user": user, "event": user, "country": "SE", "click": 1}
-        for one, user in zip(records(10), users * 2, strict=True)
+        {**record, "user": user, "event": user, "country": "SE", "click": 1}
+        for record, user in zip(records(10), users * 2, strict=True)
     ]
     country = {"name": "country", "kind": "categorical", "attribute_of": "user"}
     source = {"format": "jsonl", "path": "log.jsonl", "unique": "event"}
     job = shop_job(tmp_path, shown, features=[USER, ITEM, BEFORE, country], source=source)
     assert train(job)[1].examples == 9
     predictor = stored(job).predictor(SystemClock())
-    batch = predictor.batch_of(query(predictor, {"item": "i0"}, [{"user": one} for one in users]))
+    batch = predictor.batch_of(query(predictor, {"item": "i0"}, [{"user": user} for user in users]))
     assert batch.columns["before"].lengths.tolist() == [0, 0, 0, 0, 1]
     countries = batch.columns["country"].fids & np.uint64(2**48 - 1)
     assert countries.tolist() == [fid(0, None)] * 4 + [fid(0, "SE")]

@@ -61,7 +61,7 @@ REJECTED = [
 ]
 
 
-@pytest.mark.parametrize(("changes", "message"), REJECTED, ids=[one for _, one in REJECTED])
+@pytest.mark.parametrize(("changes", "message"), REJECTED, ids=[message for _, message in REJECTED])
 def test_an_unsupported_key_is_rejected_with_a_reason(tmp_path, changes, message):
     with pytest.raises(JobFileError, match=message):
         configure(load_job(write_job(tmp_path, **JOB | changes)))

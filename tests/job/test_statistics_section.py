@@ -49,11 +49,13 @@ def measured(**settings: Any) -> Statistics:
 
 def test_each_outcome_has_inputs_of_its_own_and_a_store_counts_all() -> None:
     whole = measured()
-    each = {name: measured(count=[name]) for name in OUTCOMES}
-    assert all(each[name].inputs for name in OUTCOMES)
+    by_outcome = {name: measured(count=[name]) for name in OUTCOMES}
+    assert all(by_outcome[name].inputs for name in OUTCOMES)
     for names in chain.from_iterable(combinations(OUTCOMES, n) for n in (1, 2, 3)):
         found = measured(count=names)
-        assert {*found.inputs} == {one for name in names for one in each[name].inputs}
+        assert {*found.inputs} == {
+            statistic for name in names for statistic in by_outcome[name].inputs
+        }
         assert found.rule == whole.rule
     assert found.inputs == whole.inputs
 

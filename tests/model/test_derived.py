@@ -45,7 +45,7 @@ def test_attention_is_what_its_formula_says(dim) -> None:
     found, expected = np.zeros((2, 4, 1 + dim), np.float32)
     AttentionPooling(HISTORY, 1 + dim, 1).forward(inputs, found)
     weight, places, out = (
-        inputs.dense[f"before.attention.{one}"] for one in ("weight", "places", "out")
+        inputs.dense[f"before.attention.{name}"] for name in ("weight", "places", "out")
     )
     vectors, inverse = inputs.rows["t"][:, 1:], inputs.lookups["t"].inverse
     for i, q in enumerate(vectors[inverse["item"]]):
@@ -70,7 +70,7 @@ def test_layers_are_all_that_the_machine_of_ids_leaves(given) -> None:
     layers = model.forward_layered(inputs).layers
     np.testing.assert_allclose(layers + machine.forward(inputs), model.forward(inputs), atol=1e-5)
     check_gradients(
-        lambda one: model.forward_layered(one).layers,
+        lambda given: model.forward_layered(given).layers,
         model.backward_layers,
         inputs,
         rng,

@@ -32,7 +32,7 @@ def test_contributions_add_up_to_the_logit(model: str, layout: str) -> None:
     for orders in (1, 64):
         found = explained(built, inputs, layout, orders)
         assert found.logit == pytest.approx(logit, abs=1e-5)
-        total = found.baseline + sum(one.total for one in found.contributions)
+        total = found.baseline + sum(contribution.total for contribution in found.contributions)
         assert total == pytest.approx(logit, abs=1e-5)
 
 
@@ -42,9 +42,13 @@ def test_a_weight_is_the_contribution_of_its_id() -> None:
     lookup, rows = inputs.lookups["t"], inputs.rows["t"]
     weights = [float(rows[lookup.inverse[name][0], 0]) for name in ("a", "b")]
     weights += (inputs.dense["linear"][1:] * inputs.batch.dense[0]).tolist()
-    assert [one.feature for one in found.contributions] == ["a", "b", "x", "y"]
-    np.testing.assert_allclose([one.alone for one in found.contributions], weights, atol=1e-5)
-    np.testing.assert_allclose([one.together for one in found.contributions], 0, atol=1e-5)
+    assert [contribution.feature for contribution in found.contributions] == ["a", "b", "x", "y"]
+    np.testing.assert_allclose(
+        [contribution.alone for contribution in found.contributions], weights, atol=1e-5
+    )
+    np.testing.assert_allclose(
+        [contribution.together for contribution in found.contributions], 0, atol=1e-5
+    )
 
 
 def test_a_pair_shares_its_effect_evenly() -> None:
@@ -53,7 +57,7 @@ def test_a_pair_shares_its_effect_evenly() -> None:
     found = explained(built, inputs, "single", 1)
     lookup, rows = inputs.lookups["t"], inputs.rows["t"]
     a, b = (rows[lookup.inverse[name][0]].astype(np.float64) for name in ("a", "b"))
-    assert [one.together for one in found.contributions] == pytest.approx(
+    assert [contribution.together for contribution in found.contributions] == pytest.approx(
         [a[1:] @ b[1:] / 2] * 2 + [0.0] * 2, abs=1e-5
     )
     assert found.contributions[0].alone == pytest.approx(a[0], abs=1e-5)

@@ -78,13 +78,17 @@ def items_at(record: Record, places: list[int]) -> list[int]:
 
 def carried(lists: list[list[Any]], carrier: str) -> pa.Array[Any]:
     if carrier == "text":
-        return pa.array(["|".join(map(str, each)) or None for each in lists], pa.string())
+        return pa.array(["|".join(map(str, values)) or None for values in lists], pa.string())
     if carrier == "closed text":
-        return pa.array(["".join(f"{value}|" for value in each) for each in lists], pa.string())
+        return pa.array(["".join(f"{value}|" for value in values) for values in lists], pa.string())
     if carrier == "texts":
-        return pa.array([[str(value) for value in each] for each in lists], pa.list_(pa.string()))
-    kind = pa.string() if any(isinstance(v, str) for each in lists for v in each) else pa.int64()
-    return pa.array([each or None for each in lists], pa.large_list(kind))
+        return pa.array(
+            [[str(value) for value in values] for values in lists], pa.list_(pa.string())
+        )
+    kind = (
+        pa.string() if any(isinstance(v, str) for values in lists for v in values) else pa.int64()
+    )
+    return pa.array([values or None for values in lists], pa.large_list(kind))
 
 
 @given(

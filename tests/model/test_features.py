@@ -357,9 +357,9 @@ def test_a_computed_column_is_given_a_shared_text_for_each_row_but_once_in_memor
         given.append(texts)
         return [price + len(text) for price, text in zip(prices, texts, strict=True)]
 
-    one = ComputedColumn("joined", joined, {"price": "number", "text": "text"})
-    each = pa.RecordBatch.from_pydict({"price": [1.0, 2.0, 3.0]})
+    column = ComputedColumn("joined", joined, {"price": "number", "text": "text"})
+    batch = pa.RecordBatch.from_pydict({"price": [1.0, 2.0, 3.0]})
     shared = pa.RecordBatch.from_pydict({"text": ["x" * 1_000]})
-    found, _ = with_computed([one], each, shared)
+    found, _ = with_computed([column], batch, shared)
     assert found.column("joined").to_pylist() == [1_001.0, 1_002.0, 1_003.0]
     assert len({id(text) for text in given[0]}) == 1

@@ -186,7 +186,7 @@ def test_a_kind_of_model_is_what_it_says(kind: str) -> None:
         options = {"user": layout.fields[0].name, "item": layout.fields[1].name}
     built = build_model(kind, layout, options)
     assert says.is_linear == (built.row_width == 1)
-    assert says.has_layers == any(len(one.shape) > 1 for one in built.dense_shapes().values())
+    assert says.has_layers == any(len(spec.shape) > 1 for spec in built.dense_shapes().values())
     with pytest.raises(ModelOptionsError) if says.needs_ids else nullcontext():
         build_model(kind, FeatureLayout((), ("x",)), options)
     with nullcontext() if says.has_heads else pytest.raises(ModelOptionsError):

@@ -39,10 +39,10 @@ def reference(p: Params, layout: str, inputs: Inputs, experts: int | None) -> F6
         rows = p[f"rows/{field.table}"][inputs.lookups[field.table].inverse[field.name]]
         offsets = inputs.batch.columns[field.name].offsets
         if offsets is not None:
-            each = [rows[a:b] for a, b in itertools.pairwise(offsets)]
-            sums = [one.sum(axis=0) for one in each]
+            groups = [rows[a:b] for a, b in itertools.pairwise(offsets)]
+            sums = [group.sum(axis=0) for group in groups]
             if field.pooling == "mean":
-                sums = [one / max(len(many), 1) for one, many in zip(sums, each, strict=True)]
+                sums = [total / max(len(many), 1) for total, many in zip(sums, groups, strict=True)]
             rows = np.stack(sums)
         pooled.append(rows)
     whole = np.stack(pooled, axis=1)

@@ -17,7 +17,9 @@ NAN = np.nan
 
 
 def logged(inputs, values, **others):
-    packed = {packed_name([one.name for one in inputs]): pack(np.array(values, np.float32))}
+    packed = {
+        packed_name([statistic.name for statistic in inputs]): pack(np.array(values, np.float32))
+    }
     return pa.record_batch({"item": [1] * len(values), **packed, **others})
 
 
@@ -67,7 +69,7 @@ def test_a_damaged_value_is_rejected(value):
     found = extracted(
         (A, B), pa.record_batch({"item": [1, 1], packed_name([A.name, B.name]): [None, value]})
     )
-    assert {row: one.reason for row, one in found.rejections.items()} == {
+    assert {row: rejection.reason for row, rejection in found.rejections.items()} == {
         1: "statistics: the packed column lacks a finite number for some statistic"
     }
 

@@ -48,8 +48,10 @@ def test_inputs_come_from_the_weighted_labels_of_earlier_slates(slate_size, unit
         [(_, new)] = Enrichment([COUNTS]).run(examples, lambda x: {PAIRS: table.pull(x[PAIRS])})
         add_label_counts(table, new.fids, new.updates, 0)
         found.append(COUNTS.within(examples.dense))
-    each = [plain_inputs(users, dense[:, 0], labels[:, at], weights, slate_size) for at in (0, 2)]
-    expected = np.hstack([np.reshape([*one], (n, -1)) for one in each])
+    per_label = [
+        plain_inputs(users, dense[:, 0], labels[:, at], weights, slate_size) for at in (0, 2)
+    ]
+    expected = np.hstack([np.reshape([*values], (n, -1)) for values in per_label])
     np.testing.assert_allclose(np.concatenate(found), expected, atol=1e-4)
 
 

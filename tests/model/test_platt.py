@@ -67,7 +67,7 @@ def test_each_segment_is_calibrated(sampling: NegativeSampling | None) -> None:
     def draw(n: int) -> tuple[list[int], np.ndarray, np.ndarray]:
         devices = rng.choice([*truth], n)
         logits = rng.normal(-1.5, 1.0, n).astype(np.float32)
-        offset, slope = np.array([truth[int(one)] for one in devices]).T
+        offset, slope = np.array([truth[int(device)] for device in devices]).T
         return devices.tolist(), logits, sigmoid((offset + slope * logits).astype(np.float32))
 
     for _ in range(150):
@@ -75,7 +75,7 @@ def test_each_segment_is_calibrated(sampling: NegativeSampling | None) -> None:
         labels = (rng.uniform(size=1_000) < probabilities).astype(np.float32)
         if sampling is not None:
             kept = (labels > 0) | (rng.uniform(size=1_000) < sampling.rate)
-            devices = [one for one, is_kept in zip(devices, kept, strict=True) if is_kept]
+            devices = [device for device, is_kept in zip(devices, kept, strict=True) if is_kept]
             labels, logits = labels[kept], logits[kept] - np.float32(sampling.shift)
         batch = batch_of(devices, labels)
         if sampling is not None:
@@ -140,7 +140,7 @@ def test_a_batch_with_an_outlier_gets_calibrated_predictions() -> None:
         batch_of([WEB] * 4, np.ones(4, np.float32)), dense=prices, spans=(Span("", 0, 4),)
     )
     lookups = LookupBuilder(layout.tables).build(batch)
-    rows = {table: np.zeros((len(one.fids), 1), np.float32) for table, one in lookups.items()}
+    rows = {table: np.zeros((len(lookup.fids), 1), np.float32) for table, lookup in lookups.items()}
     offset = np.array([[100, np.log(4), 0, 1, 0]], np.float32)
     step = step_of(model, batch, lookups, rows, {"linear": np.float32([0, 1]), SCALING: offset})
     assert step.spoilers.tolist() == [1]

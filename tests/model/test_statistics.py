@@ -38,7 +38,7 @@ def rate_of_a_new_id(minute: tuple[int, int], hour: tuple[int, int]) -> float:
         1, {"item": item}, np.full((1, 1), np.nan, np.float32), np.array([TICK * 2_000_000])
     )
     examples = Examples.for_training(batch, np.zeros(1, np.int64))
-    Enrichment([statistics]).run(examples, lambda keys: {n: read(one) for n, one in keys.items()})
+    Enrichment([statistics]).run(examples, lambda keys: {n: read(key) for n, key in keys.items()})
     return float(examples.dense[0, 0])
 
 

@@ -132,7 +132,9 @@ class Files:
         """Something that leaves the log what it is. learned: how many of its records have been."""
         path = self.rng.choice(list(self.held))
         numbers = self.held[path]
-        later = [one for one in self.held.values() if one[0] > numbers[-1] and one[0] >= learned]
+        later = [
+            held for held in self.held.values() if held[0] > numbers[-1] and held[0] >= learned
+        ]
         match self.rng.randrange(3):
             case 0 if numbers[0] >= learned and len(numbers) > 1:  # split
                 cut = self.rng.randrange(1, len(numbers))
@@ -140,7 +142,7 @@ class Files:
                 self.write(path, numbers[:cut])
             case 1 if later and (self.is_text or numbers[0] >= learned):  # append another
                 more = self.rng.choice(later)
-                [other] = [one for one, found in self.held.items() if found is more]
+                [other] = [file for file, found in self.held.items() if found is more]
                 self.remove(other)
                 self.write(path, numbers + more)
             case _:  # rename, move, compress

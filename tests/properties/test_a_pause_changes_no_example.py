@@ -98,13 +98,13 @@ class World:
                     after_us = int(self.rng.integers(1, (WINDOW_S + 5) * S))
                     clicked_us = shown.event_ts_us + after_us
                     self.clicking.append(Action(shown.request_id, 0, clicked_us, "click"))
-        for one in [one for one in self.clicking if one.event_ts_us <= self.clock.now_us()]:
-            self.clicking.remove(one)
-            self._send(self.clicks, "rare" if self.rng.random() < 0.03 else "0", one)
+        for click in [click for click in self.clicking if click.event_ts_us <= self.clock.now_us()]:
+            self.clicking.remove(click)
+            self._send(self.clicks, "rare" if self.rng.random() < 0.03 else "0", click)
 
-    def _send(self, stream: Stream, partition: str, one: Any) -> None:
-        arrives_s = one.event_ts_us / S + float(self.rng.uniform(0, LATENESS_S - 2 * STEP_S))
-        self.sent.append((arrives_s, stream, partition, one))
+    def _send(self, stream: Stream, partition: str, event: Any) -> None:
+        arrives_s = event.event_ts_us / S + float(self.rng.uniform(0, LATENESS_S - 2 * STEP_S))
+        self.sent.append((arrives_s, stream, partition, event))
 
     def hold_up(self, since_s: float, stream: Stream | None = None, partition: str = "") -> None:
         """What should have come since then comes within the next seconds, in any order."""
@@ -116,17 +116,20 @@ class World:
                 else at,
                 to,
                 name,
-                one,
+                event,
             )
-            for at, to, name, one in self.sent
+            for at, to, name, event in self.sent
         ]
 
     def deliver(self) -> None:
         """Append what has come."""
-        due = sorted((one for one in self.sent if one[0] <= self.now_s), key=lambda one: one[0])
-        self.sent = [one for one in self.sent if one[0] > self.now_s]
-        for _, stream, partition, one in due:
-            stream.contents[partition].append(one)
+        due = sorted(
+            (delivery for delivery in self.sent if delivery[0] <= self.now_s),
+            key=lambda delivery: delivery[0],
+        )
+        self.sent = [delivery for delivery in self.sent if delivery[0] > self.now_s]
+        for _, stream, partition, event in due:
+            stream.contents[partition].append(event)
 
 
 def catch_up(process: JoinerProcess, world: World) -> None:
@@ -136,14 +139,14 @@ def catch_up(process: JoinerProcess, world: World) -> None:
 
     def is_done() -> bool:
         return all(
-            one.name in streams[one.stream].hung
+            partition.name in streams[partition.stream].hung
             or (
-                one.quiet_from_s is not None
-                and one.responded_s == world.now_s
-                and process._inputs.positions[one.stream][one.name]
-                == len(streams[one.stream].contents[one.name])
+                partition.quiet_from_s is not None
+                and partition.responded_s == world.now_s
+                and process._inputs.positions[partition.stream][partition.name]
+                == len(streams[partition.stream].contents[partition.name])
             )
-            for one in process._inputs._partitions.values()
+            for partition in process._inputs._partitions.values()
         )
 
     while not is_done():
@@ -207,6 +210,6 @@ def test_a_pause_of_any_length_changes_no_example(
         while process.advance():
             pass
         process.commit()
-    shown, acted = ([*chain(*one.contents.values())] for one in (world.views, world.clicks))
+    shown, acted = ([*chain(*stream.contents.values())] for stream in (world.views, world.clicks))
     found, right = examples_in(SPEC, sink.batches), expected(SPEC, shown, acted)
     assert found == right, f"seed {seed}: {(found - right).total()} of {right.total()} are wrong"

@@ -226,36 +226,36 @@ def _times(column: Column) -> list[int]:
 
 @given(st.lists(st.integers(10**8, 4 * 10**9), min_size=1), st.sampled_from([0, 123_000, 123_456]))
 def test_a_time_is_the_same_in_every_spelling(seconds: list[int], part_us: int) -> None:
-    expected = [each * 1_000_000 + part_us for each in seconds]
-    times = [datetime.fromtimestamp(each, UTC).replace(microsecond=part_us) for each in seconds]
-    naive = [each.replace(tzinfo=None) for each in times]
+    expected = [second * 1_000_000 + part_us for second in seconds]
+    times = [datetime.fromtimestamp(second, UTC).replace(microsecond=part_us) for second in seconds]
+    naive = [moment.replace(tzinfo=None) for moment in times]
     exact: list[Column] = [
         pa.array(times),
         pa.array(naive),
-        pa.array([each.isoformat() for each in times]),
-        pa.array([str(each) for each in naive]),
-        pa.array([f"{each} UTC" for each in naive]),
+        pa.array([moment.isoformat() for moment in times]),
+        pa.array([str(moment) for moment in naive]),
+        pa.array([f"{moment} UTC" for moment in naive]),
         csv_by_python(times),
         csv_by_arrow(naive),
         json_lines(times),
         parquet(times),
         dictionary(naive),
-        pa.array([each * 1_000 for each in expected]),
-        pa.array([str(each * 1_000) for each in expected]),
-        pa.array([each / 1e6 for each in expected]),
-        pa.array([str(each / 1e6) for each in expected]),
+        pa.array([time_us * 1_000 for time_us in expected]),
+        pa.array([str(time_us * 1_000) for time_us in expected]),
+        pa.array([time_us / 1e6 for time_us in expected]),
+        pa.array([str(time_us / 1e6) for time_us in expected]),
     ]
     if min(seconds) > 10**8:  # in 1973 microseconds begin to have 15 digits
-        exact += [pa.array(expected), pa.array([str(each) for each in expected])]
+        exact += [pa.array(expected), pa.array([str(time_us) for time_us in expected])]
     for column in exact:
         assert _times(column) == expected, column.type
 
 
 @given(st.lists(st.booleans(), min_size=1))
 def test_a_label_is_the_same_in_every_spelling(clicked: list[bool]) -> None:
-    expected = [float(each) for each in clicked]
+    expected = [float(click) for click in clicked]
     for yes, no in ((1, 0), (1, -1), (1.0, 0.0), (True, False), ("1", "-1"), ("TRUE", "False")):
-        values = [yes if each else no for each in clicked]
+        values = [yes if click else no for click in clicked]
         for carrier in CARRIERS:
             rows = InputRows(pa.record_batch({"x": carrier(values)}), np.zeros(0, np.int64))
             assert LabelSpec("x").extract(rows).tolist() == expected

@@ -38,7 +38,10 @@ IDS = {
     URL + "1": [],
     URL + "2": [],
     **{str(2**bits): [2**bits, 2.0**bits] for bits in (48, 53, 63, 64)},
-    **{str(one): [one] for one in (2**53 + 1, 2**63 - 1, 2**63 + 3, 2**64 - 2, 3 - 2**62, 10**25)},
+    **{
+        str(number): [number]
+        for number in (2**53 + 1, 2**63 - 1, 2**63 + 3, 2**64 - 2, 3 - 2**62, 10**25)
+    },
 }
 ITEMS = FeatureSpec((Categorical("item", "item", 1),))
 TAGS = FeatureSpec((MultiValued("item", "item", 1),))

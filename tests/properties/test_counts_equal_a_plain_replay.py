@@ -46,8 +46,8 @@ def pages(draw: st.DrawFn, labels: int, users: tuple[int, ...] = (1, 2, 3)) -> l
         seconds = max(seconds + gap, 0)
         items = draw(st.lists(st.integers(1, 4), min_size=1, max_size=5))
         # Who has no label at all is no example.
-        each = st.tuples(st.integers(0, 1), *[st.sampled_from([0, 1, None])] * (labels - 1))
-        own = draw(st.lists(each, min_size=len(items), max_size=len(items)))
+        outcomes = st.tuples(st.integers(0, 1), *[st.sampled_from([0, 1, None])] * (labels - 1))
+        own = draw(st.lists(outcomes, min_size=len(items), max_size=len(items)))
         ratings = draw(st.lists(RATINGS, min_size=len(items), max_size=len(items)))
         user = draw(st.sampled_from(users))
         found.append(Page(seconds, user, tuple(items), tuple(own), tuple(ratings)))
@@ -82,7 +82,7 @@ def test_examples_see_and_shards_know_what_a_plain_replay_does(
     seen = learn(plan, held, staleness=staleness)
     replay, examples = replay_of(plan), stream.examples(plan)
     assert_same_inputs(seen, replay.learn(examples))
-    assert_same_rows(held, replay.rows(max(one.time_s for one in examples)))
+    assert_same_rows(held, replay.rows(max(event.time_s for event in examples)))
 
 
 @given(
@@ -97,12 +97,14 @@ def test_no_value_of_a_page_depends_on_its_labels(
     own: list[Page], number: int, paging: Paging, by_example: bool, statistics: dict[str, Any]
 ) -> None:
     page = own[number % len(own)]
-    begin = sum(len(one.items) for one in own[: number % len(own)])
+    begin = sum(len(slate.items) for slate in own[: number % len(own)])
     turned = replace(page, labels=tuple((1 - label,) for (label,) in page.labels))
     seen = []
-    for each in (page, turned):
+    for variant in (page, turned):
         stream = Stream(
-            {"a": [each if one is page else one for one in own]}, paging, statistics=statistics
+            {"a": [variant if slate is page else slate for slate in own]},
+            paging,
+            statistics=statistics,
         )
         plan = stream.plan(8)
         seen.append(learn(plan, new_shards(plan, 1), by_example=by_example))
@@ -180,5 +182,5 @@ def test_whoever_dies_or_falls_back_each_event_is_counted_once(
         ]
     replay, examples = replay_of(plan), stream.examples(plan)
     replay.learn(examples)
-    expected = replay.rows(max(one.time_s for one in examples))
+    expected = replay.rows(max(event.time_s for event in examples))
     assert_same_rows(held, {fid: row for fid, row in expected.items() if fid >> 48 != AFTER_SLOT})

@@ -103,8 +103,8 @@ class Shards:
         }
         source.resume(done, self.newest_us)
         source.recognise(done)
-        one, other = self.states
-        uneven = {name_in_source(name) for name in at if one.get(name, 0) != other.get(name, 0)}
+        first, other = self.states
+        uneven = {name_in_source(name) for name in at if first.get(name, 0) != other.get(name, 0)}
         names = [*source.partitions(), *uneven.difference(source.partitions())]
         for number in range(self.passes):
             stream = StreamReader(
@@ -114,12 +114,12 @@ class Shards:
                 batch_size=batch_size,
             )
             for batch in stream.read([name_in_pass(name, number) for name in names], self.states):
-                ids = [str(one) for one in batch.columns["id"].to_pylist()]
+                ids = [str(value) for value in batch.columns["id"].to_pylist()]
                 ids += [json.loads(bad.record.record)["id"] for bad in batch.invalid_records]
                 batches = None if batches is None else batches - 1
                 for state, learned in zip(self.states, self.learned, strict=True):
                     if all(state.get(span.partition, 0) <= span.begin for span in batch.spans):
-                        learned.update((number, one) for one in ids)
+                        learned.update((number, record_id) for record_id in ids)
                         state.update((span.partition, span.end) for span in batch.spans)
                     if batches == 0:
                         break

@@ -71,9 +71,9 @@ def draw_job(
 ) -> dict[str, Any]:
     """Return the settings of a job. form: how its slates are written. counts: whether it has statistics."""
     features = [USER, {**ITEM, **rng.choice([{}, {"admission": {"after": 2}}, {"ttl": "1h"}])}]
-    features += [one for one in CONTEXT_FEATURES if rng.random() < 0.5]
-    for one in ITEM_FEATURES:
-        features += rng.choice([[], [one], [{**one, "attribute_of": "item"}]])
+    features += [feature for feature in CONTEXT_FEATURES if rng.random() < 0.5]
+    for feature in ITEM_FEATURES:
+        features += rng.choice([[], [feature], [{**feature, "attribute_of": "item"}]])
     if rng.random() < 0.6:
         poolings = ["sum", "mean", *(["attention"] if "hidden" in model else [])]
         features.append({**BEFORE, "pooling": rng.choice(poolings)})
@@ -89,7 +89,7 @@ def draw_job(
         },
         "guard": None,
     }
-    read = [one["name"] for one in features if one["name"] in ITEM_COLUMNS]
+    read = [feature["name"] for feature in features if feature["name"] in ITEM_COLUMNS]
     if form == "lists":
         job["explode"] = {"columns": {name: f"{name}s" for name in [*read, "click"]}}
     elif form == "column":
@@ -117,12 +117,12 @@ def draw_slates(rng: random.Random, count: int, *, is_new: bool) -> list[Slate]:
         }
         size = rng.choice([1, 2, 3, 5, 8, *([40] if is_new else [])])
         candidates = [described(item) for item in rng.sample(range(70 if is_new else 60), size)]
-        for one in candidates:
+        for candidate in candidates:
             if is_new:
-                one |= {name: None for name in ITEM_COLUMNS[1:] if rng.random() < 0.4}
+                candidate |= {name: None for name in ITEM_COLUMNS[1:] if rng.random() < 0.4}
             else:
-                click = int(rng.random() < (0.7 if (one["look"][0] > 0) == user % 2 else 0.1))
-                one |= {"click": click, "spent": click * user}
+                click = int(rng.random() < (0.7 if (candidate["look"][0] > 0) == user % 2 else 0.1))
+                candidate |= {"click": click, "spent": click * user}
         if is_new:
             context["user"] = rng.choice([user, user, f"{user}.0", "nobody", None, -7, 2**63 + 5])
             context["age"] = rng.choice([context["age"], str(context["age"]), None, 2.5])
@@ -145,15 +145,18 @@ def records_of(
             # Inside a list, a vector is written as a string.
             lists = {
                 f"{name}s": [
-                    json.dumps(one[name]) if name == "look" and one[name] else one[name]
-                    for one in slate.candidates
+                    json.dumps(candidate[name])
+                    if name == "look" and candidate[name]
+                    else candidate[name]
+                    for candidate in slate.candidates
                 ]
                 for name in slate.candidates[0]
             }
             records.append((shared | {"clicks": None} | lists, places))
         else:
             records += [
-                (shared | one, [at]) for one, at in zip(slate.candidates, places, strict=True)
+                (shared | candidate, [at])
+                for candidate, at in zip(slate.candidates, places, strict=True)
             ]
     return records
 
@@ -228,12 +231,14 @@ def test_every_way_to_predict_gives_the_same_numbers(tmp_path, number, form, cou
         for slate in slates:
             at_us = slate.at_s * 1_000_000
             context, *candidates = (
-                {name: value for name, value in one.items() if name in predictor.fields}
-                for one in (slate.context, *slate.candidates)
+                {name: value for name, value in record.items() if name in predictor.fields}
+                for record in (slate.context, *slate.candidates)
             )
             named = client.predict(context, candidates, event_ts_us=at_us)
             found["gRPC"].append(stacked(named.probabilities, named.heads))
-            columns = {name: [one[name] for one in candidates] for name in candidates[0]}
+            columns = {
+                name: [candidate[name] for candidate in candidates] for name in candidates[0]
+            }
             packed = client.predict_packed(context, columns, event_ts_us=at_us)
             found["packed"].append(stacked(packed.probabilities, packed.heads))
             body = post({"context": context, "candidates": candidates, "event_ts_us": at_us})
@@ -246,8 +251,10 @@ def test_every_way_to_predict_gives_the_same_numbers(tmp_path, number, form, cou
                 "event_ts_us": [at_us] * len(candidates),
                 **(known.columns() if known else {}),
             }
-            each = zip(candidates, unpacked(pa.record_batch(logged)).to_pylist(), strict=True)
-            found["ONNX"].append(onnx([context | one | filled_in for one, filled_in in each]))
+            pairs = zip(candidates, unpacked(pa.record_batch(logged)).to_pylist(), strict=True)
+            found["ONNX"].append(
+                onnx([context | candidate | filled_in for candidate, filled_in in pairs])
+            )
             if slate in slates[:4]:
                 at = rng.randrange(len(candidates))
                 others = (

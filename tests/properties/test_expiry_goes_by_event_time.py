@@ -96,12 +96,12 @@ class Driver:
 
     def push(self, fids: list[int]) -> None:
         wanted = gradients(fids_of(fids), 1.0, self.width)
-        for one in (self.plain, self.table):
-            one.check(wanted, now_s=self.now_s)
-            one.push(wanted, now_s=self.now_s)
+        for target in (self.plain, self.table):
+            target.check(wanted, now_s=self.now_s)
+            target.push(wanted, now_s=self.now_s)
 
     def learn(self, fids: list[int]) -> None:
-        for one, store in zip((self.plain, self.table), self.dense, strict=True):
+        for target, store in zip((self.plain, self.table), self.dense, strict=True):
             half = len(fids) // 2
             examples = ExamplePush(
                 (Span("p", 0, 1),),
@@ -117,8 +117,8 @@ class Driver:
                 dense="d",
                 distinct=True,
             )
-            one.check_examples(examples, now_s=self.now_s)
-            one.learn_examples(examples, store.lend("d"), now_s=self.now_s)
+            target.check_examples(examples, now_s=self.now_s)
+            target.learn_examples(examples, store.lend("d"), now_s=self.now_s)
 
     def step(self, what: str, argument: list[int] | int, seconds: int) -> None:
         self.now_s += seconds
@@ -215,8 +215,8 @@ def test_what_was_overdue_is_there_again_when_time_goes_back() -> None:
     assert image(table.export()) == []
     assert image(table.export(with_overdue=True)) == was
     reader.load(table.export(with_overdue=True), fresh=True)
-    for one in (table, reader):
-        one.set_clock(15)
-        assert image(one.export()) == was
-        one.set_clock(16)
-        assert image(one.export()) == []
+    for target in (table, reader):
+        target.set_clock(15)
+        assert image(target.export()) == was
+        target.set_clock(16)
+        assert image(target.export()) == []

@@ -122,9 +122,9 @@ def test_another_order_changes_no_bit(begun: Any, features: list[dict[str, Any]]
 
 
 @given(
-    features=st.lists(st.sampled_from(NEW), min_size=1, unique_by=lambda one: one["name"]).flatmap(
-        lambda new: st.permutations([*LEARNED, *new])
-    )
+    features=st.lists(
+        st.sampled_from(NEW), min_size=1, unique_by=lambda feature: feature["name"]
+    ).flatmap(lambda new: st.permutations([*LEARNED, *new]))
 )
 @settings(max_examples=EXAMPLES)
 def test_an_added_feature_changes_hardly_a_prediction_until_it_learns(
@@ -134,7 +134,7 @@ def test_an_added_feature_changes_hardly_a_prediction_until_it_learns(
     assert any("features added" in line for line in found.said)
     # In a deep model, rows of new fids begin at random near zero, and meet all others at once.
     is_deep = begun[1]["model"]["kind"] != "logistic"
-    has_new_rows = {one["name"] for one in features} & {"item", "hour", "item_hour"}
+    has_new_rows = {feature["name"] for feature in features} & {"item", "hour", "item_hour"}
     tolerance = 2e-2 if is_deep and has_new_rows else 1e-6
     np.testing.assert_allclose(found.predicted[0], begun[2].predicted[0], atol=tolerance)
 

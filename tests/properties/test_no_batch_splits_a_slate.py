@@ -87,12 +87,14 @@ def test_batches_hold_whole_pages_wherever_they_are_resumed(
     assert list(map(spans_of, again)) == list(map(spans_of, whole_stream[at:]))
     if stop is not None and stop > place:
         cut = read(timed_source(times, chunks[1], bad), most, begins, place, stop)
-        full = [one for one in whole_stream[at:] if one.end <= stop]
-        assert [spans_of(one) for one in cut][: len(full)] == [spans_of(one) for one in full]
+        full = [batch for batch in whole_stream[at:] if batch.end <= stop]
+        assert [spans_of(batch) for batch in cut][: len(full)] == [
+            spans_of(batch) for batch in full
+        ]
         # What is left is whole pages.
         reached = cut[-1].end if cut else place
         assert reached <= stop or (len(cut) == 1 and place == 0)
         if reached < min(stop, whole_stream[-1].end):
-            [left] = [one for one in whole_stream[at:] if one.begin <= reached < one.end]
+            [left] = [batch for batch in whole_stream[at:] if batch.begin <= reached < batch.end]
             page = second(left.columns)[np.searchsorted(left.places, reached) :]
             assert page[0] == second(left.columns)[-1] or (page == page[0]).sum() > stop - reached

@@ -60,11 +60,11 @@ def slates_of(case, random):
 
 
 def in_order(slates, order, random):
-    records = [one for slate in slates for one in slate]
+    records = [record for slate in slates for record in slate]
     slate, rank = np.array(
         [(n, rank) for n, own in enumerate(slates) for rank in range(len(own))]
     ).T
-    times = np.array([one["ts"] for one in records])
+    times = np.array([record["ts"] for record in records])
     keys = {
         "interleaved": (rank, times),
         "shuffled": (random.random(len(records)), times),
@@ -79,7 +79,9 @@ def job_of(case, folder):
     slates = list(slates_of(case, random))
     for part in range(case.workers):
         records = in_order(slates[part :: case.workers], case.order, random)
-        (folder / f"{part}.jsonl").write_text("".join(json.dumps(one) + "\n" for one in records))
+        (folder / f"{part}.jsonl").write_text(
+            "".join(json.dumps(record) + "\n" for record in records)
+        )
     model, train = MODELS[case.model]
     job = {
         "job": "null",
@@ -142,7 +144,7 @@ EVERY = [
 
 @pytest.mark.system
 @pytest.mark.parametrize(
-    "case", [*ALWAYS, *more((one,) for one in EVERY if one not in ALWAYS)], ids=str
+    "case", [*ALWAYS, *more((name,) for name in EVERY if name not in ALWAYS)], ids=str
 )
 def test_random_labels_cannot_be_predicted(case, tmp_path):
     result = trilith.Job(job_of(case, tmp_path)).train()

@@ -32,7 +32,7 @@ def make_client(shards: int) -> RoutingClient:
 @settings(max_examples=15, deadline=None)
 def test_any_number_of_shards_learns_as_one(shards: int, seed: int, steps: int) -> None:
     rng = np.random.default_rng(seed)
-    one, many = make_client(1), make_client(shards)
+    single, many = make_client(1), make_client(shards)
     everything = {table.name: rng.permutation(np.arange(300, dtype=np.uint64)) for table in TABLES}
     for step in range(steps):
         rows = {}
@@ -48,11 +48,11 @@ def test_any_number_of_shards_learns_as_one(shards: int, seed: int, steps: int) 
             client.push(
                 Push((Span("p", step, step + 1),), event_ts_us=step, rows=rows, dense=dense)
             )
-            for client in (one, many)
+            for client in (single, many)
         ]
         assert receipts[0] == receipts[1]
-    expected, found = one.pull(everything), many.pull(everything)
+    expected, found = single.pull(everything), many.pull(everything)
     assert all(found[name].tobytes() == expected[name].tobytes() for name in expected)
-    expected, found = one.pull_dense(), many.pull_dense()
+    expected, found = single.pull_dense(), many.pull_dense()
     assert expected.keys() == found.keys()
     assert all(found[name].tobytes() == expected[name].tobytes() for name in expected)

@@ -44,15 +44,15 @@ class Events:
 
     @property
     def last(self) -> int:
-        return max((one.tick for one in self.events), default=0)
+        return max((event.tick for event in self.events), default=0)
 
     def panes(self, now: int, window_s: int, outcome: int) -> tuple[int, int]:
         """How often something happened in the pane that a tick lies in, and in the one before."""
         size = window_s // TICK_S
         found = [0, 0]
-        for one in self.events:
-            behind = (now - 1) // size - (one.tick - 1) // size
-            if behind <= 1 and (outcome == 0 or one.outcomes[outcome - 1]):
+        for event in self.events:
+            behind = (now - 1) // size - (event.tick - 1) // size
+            if behind <= 1 and (outcome == 0 or event.outcomes[outcome - 1]):
                 found[behind] += 1
         return found[0], found[1]
 
@@ -66,8 +66,8 @@ class Events:
         """How many numbers there were, and how many units they make, in the pane that a tick lies in and in the one before."""
         size = window_s // TICK_S
         found = [(0, 0), (0, 0)]
-        for one in self.events:
-            behind, number = (now - 1) // size - (one.tick - 1) // size, one.numbers[column]
+        for event in self.events:
+            behind, number = (now - 1) // size - (event.tick - 1) // size, event.numbers[column]
             if behind <= 1 and number is not None:
                 many, total = found[behind]
                 found[behind] = many + 1, total + round(Fraction(number) * UNITS)
@@ -84,21 +84,21 @@ class Events:
         """The events with an outcome in two panes of the longest window."""
         size = max(self.counter.windows_s) // TICK_S
         return [
-            one
-            for one in self.events
-            if (now - 1) // size - (one.tick - 1) // size <= 1
-            and (outcome == 0 or one.outcomes[outcome - 1])
+            event
+            for event in self.events
+            if (now - 1) // size - (event.tick - 1) // size <= 1
+            and (outcome == 0 or event.outcomes[outcome - 1])
         ]
 
     def age(self, tick: int) -> float:
         """One and the seconds since it was first seen."""
         known = self.remembered(self.now(tick))
-        return _since(tick, min(one.tick for one in known)) if known else NEVER_S
+        return _since(tick, min(event.tick for event in known)) if known else NEVER_S
 
     def since(self, tick: int, outcome: int) -> float:
         """One and the seconds since an outcome."""
         known = self.remembered(self.now(tick), outcome)
-        return _since(tick, max(one.tick for one in known)) if known else NEVER_S
+        return _since(tick, max(event.tick for event in known)) if known else NEVER_S
 
     def acted_on(self, tick: int) -> int:
         """The item that it acted on last; 0: none."""
@@ -106,20 +106,24 @@ class Events:
 
     def _last_action(self, tick: int) -> Event:
         known = self.remembered(self.now(tick), 1) if self.counter.outcomes > 1 else []
-        return max(reversed(known), key=lambda one: (one.tick, one.order), default=Event(0))
+        return max(reversed(known), key=lambda event: (event.tick, event.order), default=Event(0))
 
     def row(self) -> U32:
         """The words of its row."""
         last, longest = self.last, max(self.counter.windows_s) // TICK_S
         outcomes = range(self.counter.outcomes)
         firsts = [0, 0]
-        for one in sorted(self.remembered(last), key=lambda one: one.tick, reverse=True):
-            firsts[(last - 1) // longest - (one.tick - 1) // longest] = one.tick
-        times = [max((o.tick for o in self.remembered(last, each)), default=0) for each in outcomes]
+        for event in sorted(self.remembered(last), key=lambda event: event.tick, reverse=True):
+            firsts[(last - 1) // longest - (event.tick - 1) // longest] = event.tick
+        times = [
+            max((o.tick for o in self.remembered(last, outcome)), default=0) for outcome in outcomes
+        ]
         mark, order = self.acted_on(last), self._last_action(last).order
         counts = []
         for window_s in self.counter.windows_s:
-            counts += [count for each in outcomes for count in self.panes(last, window_s, each)]
+            counts += [
+                count for outcome in outcomes for count in self.panes(last, window_s, outcome)
+            ]
             for column in range(len(self.counter.numbers)):
                 newest, before = (_parts(*pane) for pane in self.sums(last, window_s, column))
                 counts += [part for both in zip(newest, before, strict=True) for part in both]

@@ -94,13 +94,13 @@ class Filter:
         own = [[(self.row(fid), x) for fid, x in ids] for ids in fields]
         found = [[(row, x) for row, x in ids if row is not None] for ids in own]
         gains = [gain for gain, _ in self.gains]
-        ones = np.array([1.0, *inputs])
+        features = np.array([1.0, *inputs])
         pooled = [sum((x * r.v for r, x in ids), np.zeros(self.dim)) for ids in found]
         total = sum(pooled, np.zeros(self.dim))
         rate = self.rate
         if self.loss == FAKE_NEGATIVE_WEIGHTED:
             rate = min(rate / (1 - min(rate, 0.5)), (1 + rate) / 2)
-        logit = float(self.dense @ ones)
+        logit = float(self.dense @ features)
         logit += (
             math.log(rate / (1 - rate)) if self.count and self.loss < WEIGHTED_LOGISTIC else 0.0
         )
@@ -120,7 +120,7 @@ class Filter:
                 total,
                 distances,
                 gains,
-                ones,
+                features,
                 error,
                 curvature,
                 unsure,
@@ -137,7 +137,17 @@ class Filter:
         self.count += weight
         self.rate += weight / (self.count + 1) * (label - self.rate)
         self.step(
-            found, pooled, total, distances, gains, ones, error, curvature, unsure, math.inf, weight
+            found,
+            pooled,
+            total,
+            distances,
+            gains,
+            features,
+            error,
+            curvature,
+            unsure,
+            math.inf,
+            weight,
         )
         return min(p / (1 - p), 1.0) if self.loss == FAKE_NEGATIVE_CALIBRATION else p
 
@@ -176,7 +186,7 @@ class Filter:
         total: F64,
         distances: list[float],
         gains: list[float],
-        ones: F64,
+        features: F64,
         error: float,
         curvature: float,
         unsure: float,
@@ -211,7 +221,7 @@ class Filter:
                     lowered = r.spread / (1 + rate * x**2 * flat * distances[f] / self.dim)
                     alignment = x * damped * float(r.v @ (total - pooled[f]))
                     r.spread = embedding_variance(SPEC, r.initial, r.spread, lowered, alignment)
-        gradient = damped * ones
+        gradient = damped * features
         self.squares += gradient**2
         self.dense -= AdaGrad().learning_rate * gradient / np.sqrt(self.squares)
 
@@ -245,7 +255,7 @@ class Log:
         self.weights: F32 = weights if self.weighted else np.ones(self.size, np.float32)
 
     def examples(self, begin: int, end: int) -> ExamplePush:
-        ids = [pair for row in self.fields[begin:end] for each in row for pair in each]
+        ids = [pair for row in self.fields[begin:end] for entries in row for pair in entries]
         starts = np.concatenate([[0], np.cumsum(self.lengths[begin:end])]).astype(np.int64)
         return ExamplePush(
             (Span("p", begin, end),),

@@ -13,5 +13,8 @@ def whole_base(pieces):
             parts = {}
         for name, rows in piece.tables.items():
             parts.setdefault(name, []).append(deepcopy(rows))
-    tables = {name: replace(newest(one), removed=one[0].removed[:0]) for name, one in parts.items()}
+    tables = {
+        name: replace(newest(deltas), removed=deltas[0].removed[:0])
+        for name, deltas in parts.items()
+    }
     return replace(piece, base=True, tables=tables)

@@ -42,10 +42,10 @@ def per_batch(shard):
         logits = rows[:, :, 0].sum(axis=1) + rows[:, :, 1:].prod(axis=1).sum(axis=1)
         predictions = 1 / (1 + np.exp(-logits))
         rows[:, :, 0] = 1
-        each = (predictions - examples.labels)[:, None, None] * rows[:, ::-1]
+        gradients = (predictions - examples.labels)[:, None, None] * rows[:, ::-1]
         uses = FIDS[:, None] == examples.fids
         sums = RowGradients(
-            FIDS, uses @ each.reshape(2 * BATCH, -1), uses.sum(axis=1, dtype=np.uint32)
+            FIDS, uses @ gradients.reshape(2 * BATCH, -1), uses.sum(axis=1, dtype=np.uint32)
         )
         shard.push(Push(examples.spans, 0, rows={"t": sums}))
         return predictions
@@ -183,6 +183,6 @@ def test_new_stores_keep_adapting_and_released_stores_can_opt_in(is_released, gi
         released = TrainedModel(replace(describe(before.shards), recipe=None))
         plan, before = plan.fitted(released), before.fitted(released)
     [shard] = plan.shards
-    [layer] = (one for one in shard.dense if one.name == "mlp.0.weight")
+    [layer] = (variable for variable in shard.dense if variable.name == "mlp.0.weight")
     assert (shard.tables[0].optimizer.variance_floor > 0) == (layer.optimizer.decay > 0) == adapts
     assert describe(plan.shards) == describe(before.shards)

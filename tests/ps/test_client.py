@@ -155,7 +155,7 @@ def test_any_number_of_shards_is_as_one(
     shards: int, seed: int, sizes: list[tuple[int, int]]
 ) -> None:
     rng = np.random.default_rng(seed)
-    one = RoutingClient(make_shards(1))
+    single = RoutingClient(make_shards(1))
     handles = make_shards(shards)
     many = RoutingClient(handles)
     for step, (items, users) in enumerate(sizes):
@@ -165,25 +165,25 @@ def test_any_number_of_shards_is_as_one(
             "users": gradients_for(rng, "users", np.arange(users, dtype=np.uint64)),
         }
         dense = {name: rng.integers(-9, 9, 2).astype(np.float32) for name in DENSE[step % 2 :]}
-        for client in (one, many):
+        for client in (single, many):
             receipt = client.push(
                 Push((Span("p", step, step + 1),), event_ts_us=step, rows=rows, dense=dense)
             )
             assert receipt.applied
         wanted = {table: rng.permutation(np.arange(1200, dtype=np.uint64)) for table in WIDTHS}
-        found, expected = many.pull(wanted), one.pull(wanted)
+        found, expected = many.pull(wanted), single.pull(wanted)
         assert list(found) == list(wanted)
         for table in WIDTHS:
             assert np.array_equal(found[table], expected[table])
-        assert many.positions() == one.positions() == {"p": step + 1}
-    found_dense, expected_dense = many.pull_dense(), one.pull_dense()
+        assert many.positions() == single.positions() == {"p": step + 1}
+    found_dense, expected_dense = many.pull_dense(), single.pull_dense()
     assert found_dense.keys() == expected_dense.keys() == set(DENSE)
     assert all(np.array_equal(found_dense[name], expected_dense[name]) for name in DENSE)
     counted: dict[tuple[str, int], int] = {}
     for handle in handles:
         assert not counted.keys() & handle.counts.keys()
         counted |= handle.counts
-    only = one.shards[0]
+    only = single.shards[0]
     assert isinstance(only, DictShard)
     assert counted == only.counts
 

@@ -64,10 +64,10 @@ def test_means_are_those_of_the_numbers_that_were_added_up() -> None:
     at = counter.layout.counts_at + 2 * counter.layout.outcomes
     rows[:, counters.LAST] = 1
     for value, row in zip(numbers, (0, 0, 0, 1), strict=True):
-        one = np.zeros((1, counter.layout.width), np.uint32)
-        one[0, counters.LAST] = 1
-        one[0, at : at + 2 * counters.PARTS : 2] = parts_of(np.array([value]))[0]
-        counters.add_counters(rows[row], one[0], counter.layout, counter.panes)
+        single = np.zeros((1, counter.layout.width), np.uint32)
+        single[0, counters.LAST] = 1
+        single[0, at : at + 2 * counters.PARTS : 2] = parts_of(np.array([value]))[0]
+        counters.add_counters(rows[row], single[0], counter.layout, counter.panes)
     found = decode_counters(counter, rows.view(np.float32), None, 0)
     assert found.means[:, 0, 0].tolist() == [numbers[:3].mean(), 4.0]
     assert "mean stars 4 in 1h" in found.in_words(1, 0)

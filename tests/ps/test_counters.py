@@ -42,8 +42,8 @@ def histories(draw: st.DrawFn, parts: int) -> tuple[WindowedCounters, list[list[
     # Each part is a partition with a rank of its own.
     return counter, [
         [
-            replace(one, order=draw(st.sampled_from([0, 1_999_999])) << 39 | rank << 22)
-            for one in part
+            replace(event, order=draw(st.sampled_from([0, 1_999_999])) << 39 | rank << 22)
+            for event in part
         ]
         for rank, part in enumerate(found, 1)
     ]
@@ -89,7 +89,7 @@ def test_nothing_is_the_sum_of_no_rows(
     rows = [row_of(counter, part) for part in parts]
     whole = reduce(lambda row, more: added(counter, row, more), rows, nothing)
     assert added(counter, whole, nothing).tolist() == whole.tolist()
-    assert whole.tolist() == row_of(counter, [one for part in parts for one in part]).tolist()
+    assert whole.tolist() == row_of(counter, [event for part in parts for event in part]).tolist()
 
 
 def test_counts_stop_where_a_push_would_reject_them() -> None:

@@ -58,14 +58,14 @@ def test_the_correction_is_bounded(gradient, move):
 @pytest.mark.parametrize("optimizer", [Sgd(), AdaGrad(), Adam(), FtrlProximal()])
 def test_concurrent_pushes_make_the_dense_step_of_one_large_batch(optimizer):
     rng = np.random.default_rng(2)
-    many, one = (DenseStore([DenseSpec("w", (7,), optimizer, 0.1)], seed=1) for _ in range(2))
+    many, single = (DenseStore([DenseSpec("w", (7,), optimizer, 0.1)], seed=1) for _ in range(2))
     for step in range(3):
         grads = rng.normal(size=(4, 7)).astype(np.float32)
         for at, grad in enumerate(grads):
             many.apply({"w": grad}, Origin((4 * step,), 0.25 * (1 + step), FIELDS), 4 * step + at)
-        one.apply({"w": grads.mean(axis=0)})
-    np.testing.assert_allclose(many.export()["w"].weights, one.export()["w"].weights, atol=1e-6)
-    np.testing.assert_allclose(many.export()["w"].state, one.export()["w"].state, atol=1e-5)
+        single.apply({"w": grads.mean(axis=0)})
+    np.testing.assert_allclose(many.export()["w"].weights, single.export()["w"].weights, atol=1e-6)
+    np.testing.assert_allclose(many.export()["w"].state, single.export()["w"].state, atol=1e-5)
 
 
 def test_running_means_count_every_push():

@@ -27,7 +27,7 @@ def small_threshold(monkeypatch):
 
 
 def shards_of(count, *variables):
-    return [Shard(one) for one in specs_by_shard(ShardSpec("m", (), variables, seed=3), count)]
+    return [Shard(spec) for spec in specs_by_shard(ShardSpec("m", (), variables, seed=3), count)]
 
 
 def push_of(step, **grads):
@@ -35,10 +35,10 @@ def push_of(step, **grads):
 
 
 def state_of(shards):
-    held = {key: one for shard in shards for key, one in shard.export(0).dense.items()}
+    held = {key: delta for shard in shards for key, delta in shard.export(0).dense.items()}
     return {
-        name: (one.weights.shape, one.weights.tobytes(), one.state.tobytes())
-        for name, one in join_deltas(held).items()
+        name: (delta.weights.shape, delta.weights.tobytes(), delta.state.tobytes())
+        for name, delta in join_deltas(held).items()
     }
 
 
@@ -56,9 +56,14 @@ def test_weights_and_state_do_not_depend_on_the_number_of_shards(optimizer, give
         shards, rng = shards_of(count, *variables), np.random.default_rng(1)
         client = RoutingClient(shards)
         for step in range(4):
-            grads = {one.name: rng.standard_normal(one.shape, np.float32) for one in variables}
+            grads = {
+                variable.name: rng.standard_normal(variable.shape, np.float32)
+                for variable in variables
+            }
             client.push(push_of(step, **grads))
-        pulled = {name: (one.shape, one.tobytes()) for name, one in client.pull_dense().items()}
+        pulled = {
+            name: (array.shape, array.tobytes()) for name, array in client.pull_dense().items()
+        }
         found.append((pulled, state_of(shards)))
     assert found[0][0].keys() == {"large", "small"}
     assert found[1:] == [found[0]] * 2
@@ -86,9 +91,9 @@ def test_each_shard_holds_an_equal_part_of_large_variables_only() -> None:
         DenseSpec("buffer", (MIN_SLICED_SIZE,), RunningMean(group=MIN_SLICED_SIZE)),
     )
     sizes = {
-        key: one.size
+        key: array.size
         for shard in shards_of(4, *variables)
-        for key, one in shard.pull_dense().items()
+        for key, array in shard.pull_dense().items()
     }
     assert sizes == {
         **{f"large[{shard}/4 of 1048576]": MIN_SLICED_SIZE // 4 for shard in range(4)},
@@ -111,11 +116,11 @@ def test_an_invalid_gradient_changes_no_slice() -> None:
 
 
 def test_a_key_identifies_its_slice_and_no_variable_has_such_a_name() -> None:
-    one = Slice("layers[0].weight", SHAPE, 2, 3)
-    assert slice_of(one.key) == one
-    assert slice_of(one.name) is None
+    piece = Slice("layers[0].weight", SHAPE, 2, 3)
+    assert slice_of(piece.key) == piece
+    assert slice_of(piece.name) is None
     with pytest.raises(SpecError, match="reserved for slices"):
-        replace(DenseSpec("w", SHAPE, AdaGrad()), name=one.key)
+        replace(DenseSpec("w", SHAPE, AdaGrad()), name=piece.key)
 
 
 def test_a_replica_joins_slices_again_only_if_one_was_replaced() -> None:

@@ -98,12 +98,16 @@ def test_a_run_of_steps_equals_one_push_for_each_example(dim: int, admit_after: 
     example = copy.deepcopy(log.examples(0, 1))
     steps, n_predicted = stepped.steps(example), 0
     for at in range(log.size):
-        one = replace(log.examples(at, at + 1), event_ts_us=at * 400_000)
-        example.fids[:], example.inputs[:], example.labels[:] = one.fids, one.inputs, one.labels
-        has_rows = pushed.table("t").contains(one.fids).all()
-        [expected] = pushed.learn_examples(one)
+        single = replace(log.examples(at, at + 1), event_ts_us=at * 400_000)
+        example.fids[:], example.inputs[:], example.labels[:] = (
+            single.fids,
+            single.inputs,
+            single.labels,
+        )
+        has_rows = pushed.table("t").contains(single.fids).all()
+        [expected] = pushed.learn_examples(single)
         assert steps.predict() == (expected if has_rows else None)
-        assert steps.learn(one.event_ts_us) == expected
+        assert steps.learn(single.event_ts_us) == expected
         n_predicted += has_rows
     steps.finish(Span("p", 0, log.size))
     assert 0 < n_predicted < log.size

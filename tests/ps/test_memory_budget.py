@@ -58,7 +58,7 @@ def test_three_times_the_ids_that_fit_with_restarts_at_the_limit(evicts):
 @pytest.mark.parametrize("change", [{"on_full": "evict"}, {"is_served": False}])
 def test_one_table_evicts_while_another_refuses(change):
     shard = train(Shard(replace(SPEC, tables=(ROWS, replace(STATE, **change)))), range(199))
-    assert [one.rows_evicted for one in shard.stats().tables.values()] == [0, 1_000]
+    assert [table.rows_evicted for table in shard.stats().tables.values()] == [0, 1_000]
 
 
 def test_a_copy_of_a_full_shard_keeps_the_limit(monkeypatch):

@@ -59,7 +59,7 @@ def read(shard: Shard, fids: U64) -> tuple[list[str], list[bool]]:
 
 def pushed(shard: Shard, offset: int, ids: list[int], now_s: int) -> None:
     """Push ids in slots 1 and 2, each with a name, of which those of slot 1 are kept."""
-    fids = np.array([slot << 48 | one for slot in (1, 2) for one in ids], dtype=np.uint64)
+    fids = np.array([slot << 48 | identity for slot in (1, 2) for identity in ids], dtype=np.uint64)
     names = encoded(fids, [*map(name_of, fids.tolist())])
     assert shard.push(push_of(offset, fids, names, now_s)).applied
 

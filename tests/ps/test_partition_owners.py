@@ -58,14 +58,14 @@ def test_a_fence_keeps_out_every_earlier_owner(fences: list[dict[str, int]], sen
     heir.apply(shard.seal(0))
     for partition in ("p", "q"):
         current = max((owners.get(partition, 0) for owners in fences), default=0)
-        for one in (shard, heir):
+        for target in (shard, heir):
             push = make_push(1, 0, 1, partition=partition, generation=sent)
             if sent < current:
                 with pytest.raises(StaleGenerationError) as caught:
-                    one.push(push)
+                    target.push(push)
                 assert (caught.value.current, caught.value.sent) == (current, sent)
             else:
-                assert one.push(push).applied
+                assert target.push(push).applied
     assert shard.digest() == heir.digest()
 
 

@@ -58,9 +58,9 @@ def test_the_cut_into_pushes_changes_nothing():
     x, logits, _, labels = stream(5_000)
     first, *others = (fitted(x, logits, labels, size) for size in (5_000, 700, 13))
     assert first.weights[6:, 0].all()
-    for one in others:
-        assert np.array_equal(one.weights, first.weights)
-        assert np.array_equal(one.state, first.state)
+    for other in others:
+        assert np.array_equal(other.weights, first.weights)
+        assert np.array_equal(other.state, first.state)
 
 
 def test_a_burst_of_sorted_labels_does_little_harm():

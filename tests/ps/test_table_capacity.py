@@ -24,8 +24,8 @@ def test_a_recycled_row_keeps_nothing_of_the_fid_before() -> None:
     change = table.export()
     table.apply(replace(change, last_seen_s=np.full(20, 100, dtype=np.uint32)))
     table.remove(old)
-    for one in (table, fresh):
-        one.push(gradients(new, 1.0, 3), now_s=7)
+    for target in (table, fresh):
+        target.push(gradients(new, 1.0, 3), now_s=7)
     left, right = table.export(), fresh.export()
     order = np.argsort(left.fids)
     for name in ("fids", "last_seen_s", "weights", "state"):

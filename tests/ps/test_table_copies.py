@@ -29,7 +29,7 @@ SPEC = TableSpec(
 )
 copiers = pytest.mark.parametrize(
     "copied",
-    [copy.deepcopy, lambda one: pickle.loads(pickle.dumps(one))],  # noqa: S301
+    [copy.deepcopy, lambda original: pickle.loads(pickle.dumps(original))],  # noqa: S301
     ids=["deepcopy", "pickle"],
 )
 
@@ -50,9 +50,9 @@ def test_a_copy_continues_exactly_like_the_table(copied, spec):
     train(table, range(6, 15))
     twin = copied(table)
     changes = []
-    for one in (table, twin):
-        train(one, range(15, 18))
-        changes.append(one.seal())
+    for target in (table, twin):
+        train(target, range(15, 18))
+        changes.append(target.seal())
     assert changes[0].removed.size
     for name in ("fids", "last_seen_s", "weights", "state", "removed"):
         np.testing.assert_array_equal(getattr(changes[0], name), getattr(changes[1], name))

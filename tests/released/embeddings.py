@@ -44,4 +44,4 @@ def train(modules: Any, optimizer: torch.optim.Optimizer, steps: range) -> None:
 
 def exported(modules: Any) -> dict[str, Any]:
     """Return the IDs and embeddings of each module as JSON values."""
-    return {name: [part.tolist() for part in one.export()] for name, one in modules.items()}
+    return {name: [part.tolist() for part in module.export()] for name, module in modules.items()}

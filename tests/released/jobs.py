@@ -134,14 +134,14 @@ def scored_requests() -> str:
     """Return the content of ask.jsonl: the features of the last records."""
     requests = [
         {
-            "reader": one["reader"],
-            "recipe": one["recipe"],
-            "diets": one["diets"].split(";"),
-            "minutes": int(one["minutes"]),
+            "reader": record["reader"],
+            "recipe": record["recipe"],
+            "diets": record["diets"].split(";"),
+            "minutes": int(record["minutes"]),
             "device": None,
             # trilith score needs these columns; a null selects the stored value.
             **{attribute["name"]: None for attribute in _ATTRIBUTES},
         }
-        for one in list(csv.DictReader(RECORDS.read_text().splitlines()))[-ASKED:]
+        for record in list(csv.DictReader(RECORDS.read_text().splitlines()))[-ASKED:]
     ]
-    return "".join(json.dumps(one) + "\n" for one in requests)
+    return "".join(json.dumps(request) + "\n" for request in requests)

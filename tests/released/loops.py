@@ -48,32 +48,37 @@ def happened(begin: int, end: int) -> dict[str, list[dict[str, Any]]]:
         for n in range(end)
     ]
     clicked = [
-        {**one, "action": "click", "value": 1.0, "event_ts_us": one["event_ts_us"] + 5}
-        for one in shown[::3]
+        {
+            **impression,
+            "action": "click",
+            "value": 1.0,
+            "event_ts_us": impression["event_ts_us"] + 5,
+        }
+        for impression in shown[::3]
     ]
     return {
         stream: [
-            {**one, "event_ts_us": _FIRST_US + one["event_ts_us"] * _MINUTE_US}
-            for one in each
-            if begin <= one["event_ts_us"] < end
+            {**event, "event_ts_us": _FIRST_US + event["event_ts_us"] * _MINUTE_US}
+            for event in events
+            if begin <= event["event_ts_us"] < end
         ]
-        for stream, each in (("impressions", shown), ("actions", clicked))
+        for stream, events in (("impressions", shown), ("actions", clicked))
     }
 
 
 def send_traffic(client: Client, begin: int, end: int) -> None:
     """Send the events between two minutes to a server, as Predict requests and feedback."""
     events = happened(begin, end)
-    for one in events["impressions"]:
+    for event in events["impressions"]:
         client.predict(
-            {"user": one["user"]},
-            [{"item": one["item"]}],
-            request_id=one["request_id"],
-            event_ts_us=one["event_ts_us"],
+            {"user": event["user"]},
+            [{"item": event["item"]}],
+            request_id=event["request_id"],
+            event_ts_us=event["event_ts_us"],
             timeout_s=60.0,
         )
-    for one in events["actions"]:
-        client.feedback(one["request_id"], one["item"], event_ts_us=one["event_ts_us"])
+    for event in events["actions"]:
+        client.feedback(event["request_id"], event["item"], event_ts_us=event["event_ts_us"])
     client.flush()
 
 
@@ -84,9 +89,9 @@ def logged_statistics(stream: Path) -> dict[str, list[float]]:
     names = ["user view count 1d", "item click count 1d"]
     source = LogSource(stream, columns=["request_id", *names], follow=False)
     return {
-        one["request_id"]: [one[name] for name in names]
+        record["request_id"]: [record[name] for name in names]
         for part in source.partitions()
         for chunk in source.read(part, 0)
-        for one in chunk.columns.to_pylist()
-        if one[names[0]] is not None
+        for record in chunk.columns.to_pylist()
+        if record[names[0]] is not None
     }

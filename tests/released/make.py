@@ -101,7 +101,7 @@ def take_probabilities(file: Path) -> list[float]:
     """Return the probabilities in a CSV file, and delete the file."""
     rows = csv.DictReader(file.read_text().splitlines())
     file.unlink()
-    return [float(one["probability"]) for one in rows]
+    return [float(row["probability"]) for row in rows]
 
 
 @contextmanager
@@ -168,7 +168,9 @@ def make_stateful_loop(folder: Path) -> dict[str, Any]:
         # The last event is at minute 59, so the 10-minute windows of minutes 0 to 48 have closed.
         examples = loop.wait_for(examples=49, timeout_s=_TIMEOUT_S).examples
     requests = [{"user": n % loops.USERS, "item": n} for n in range(loops.ITEMS)]
-    (folder / "ask-loop.jsonl").write_text("".join(json.dumps(one) + "\n" for one in requests))
+    (folder / "ask-loop.jsonl").write_text(
+        "".join(json.dumps(request) + "\n" for request in requests)
+    )
     return {"examples": examples, "probabilities": score(folder, "loop.yaml", "ask-loop.jsonl")}
 
 
@@ -243,7 +245,9 @@ def make_cf08d55(folder: Path) -> dict[str, Any]:
     with chdir(folder):
         return {
             "embeddings": make_embeddings(folder / "torch"),
-            "estimators": {one: make_estimator(folder, one, records) for one in models.ESTIMATORS},
+            "estimators": {
+                name: make_estimator(folder, name, records) for name in models.ESTIMATORS
+            },
             "models": make_models(folder, records),
             "delayed": make_delayed(folder),
             "loop": make_stateful_loop(folder),
@@ -258,7 +262,7 @@ def record_http(folder: Path) -> None:
     with copy_of(folder) as copy, served(copy, "http.yaml", "--http", address) as retry:
         retry(lambda: exchanges.is_ready(address))
         document = exchanges.exchange(address, "GET", "/openapi.json")["response"]
-        recorded = [exchanges.exchange(address, *one) for one in exchanges.REQUESTS]
+        recorded = [exchanges.exchange(address, *request) for request in exchanges.REQUESTS]
     (folder / "openapi.json").write_text(json.dumps(document, indent=1))
     (folder / "exchanges.json").write_text(json.dumps(recorded, indent=1))
 
@@ -267,8 +271,8 @@ def write_pickle(folder: Path, name: str, value: object) -> None:
     """Pickle a value, with the placeholder in place of the folder."""
 
     class Pickler(pickle.Pickler):
-        def reducer_override(self, one: object) -> Any:
-            return _FOLDER.__reduce__() if isinstance(one, Path) else NotImplemented
+        def reducer_override(self, obj: object) -> Any:
+            return _FOLDER.__reduce__() if isinstance(obj, Path) else NotImplemented
 
     (folder / "pickles").mkdir(exist_ok=True)
     with (folder / "pickles" / f"{name}.pickle").open("wb") as file:

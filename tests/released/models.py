@@ -90,7 +90,7 @@ def synthetic_records() -> list[dict[str, Any]]:
 def model_results(model: Any, records: list[dict[str, Any]]) -> dict[str, Any]:
     """Return a Model's metrics, and its predictions and embeddings or its recommendations, as JSON values."""
     # The verdict is an interpretation of the metrics, and may change.
-    metrics = {key: one for key, one in model.metrics.items() if type(one) in (int, float)}
+    metrics = {key: value for key, value in model.metrics.items() if type(value) in (int, float)}
     found = {"metrics": metrics, "windows": model.history["begin"].cast("int64").to_pylist()}
     if model.settings["model"]["kind"] == "recommender":
         lists = [
@@ -99,21 +99,23 @@ def model_results(model: Any, records: list[dict[str, Any]]) -> dict[str, Any]:
             model.recommend("u9", 3, where={"tags": ["t1"]}),
             model.similar(_ITEMS[0], 5),
         ]
-        found["items"] = [list(one.items) for one in lists]
-        found["predictions"] = [value for one in lists for value in one.probabilities.tolist()]
+        found["items"] = [list(result.items) for result in lists]
+        found["predictions"] = [
+            value for result in lists for value in result.probabilities.tolist()
+        ]
         return found
     found["predictions"] = model.predict(records[-_PREDICTED:]).tolist()
     found["embeddings"] = {
-        one["name"]: sorted(model.embeddings(one["name"]).to_pylist(), key=json.dumps)
-        for one in model.settings["features"]
-        if one["name"] in ("user", "item", "shop/id", "tags")
+        feature["name"]: sorted(model.embeddings(feature["name"]).to_pylist(), key=json.dumps)
+        for feature in model.settings["features"]
+        if feature["name"] in ("user", "item", "shop/id", "tags")
     }
     return found
 
 
 def train_estimator(name: str, estimator: Any, records: list[dict[str, Any]]) -> None:
     """Train an estimator of scikit-learn or River further."""
-    inputs, labels = _inputs(name, records), [one[ESTIMATORS[name][1]] for one in records]
+    inputs, labels = _inputs(name, records), [record[ESTIMATORS[name][1]] for record in records]
     if name.startswith("river"):
         for x, y in zip(inputs, labels, strict=True):
             estimator.learn_one(x, y)
@@ -135,5 +137,5 @@ def estimator_results(name: str, estimator: Any, records: list[dict[str, Any]]) 
 def _inputs(name: str, records: list[dict[str, Any]]) -> Any:
     import pandas as pd
 
-    rows = [{column: one[column] for column in ESTIMATORS[name][0]} for one in records]
+    rows = [{column: record[column] for column in ESTIMATORS[name][0]} for record in records]
     return rows if name.startswith("river") else pd.DataFrame(rows)

@@ -78,7 +78,9 @@ def close_the_loop(serve: str, events: str, admin: str) -> int:
             packed = asking.predict_packed({"user": 7}, {"item": ["lamp", "chair"]})
             assert packed.probabilities.shape == (2,)
             explained = asking.explain({"user": 7}, lamp)
-            assert {one.feature for one in explained.explanation.contributions} >= {"user", "item"}
+            assert {
+                contribution.feature for contribution in explained.explanation.contributions
+            } >= {"user", "item"}
         return learned
 
 

@@ -50,9 +50,9 @@ def item_counts(store: Path, out: Path) -> dict[int, tuple[int, int]]:
     result = admin("snapshot", "export", epoch, out, "--format", "parquet", "--target", store)
     assert result.exit_code == 0, result.output
     return {
-        one["id"]: (one["views_1d"], one["click_1d"])
-        for one in pq.read_table(out / "statistics.parquet").to_pylist()
-        if one["slot"] == ITEM_SLOT
+        row["id"]: (row["views_1d"], row["click_1d"])
+        for row in pq.read_table(out / "statistics.parquet").to_pylist()
+        if row["slot"] == ITEM_SLOT
     }
 
 
@@ -61,11 +61,11 @@ def finish_loop(folder: Path, examples_before: int) -> None:
     result = run("join", folder / "loop.yaml", "--to-end")
     assert result.exit_code == 0, result.output
     examples = [
-        one
-        for one in records_of(folder / "events" / "examples")
-        if one.get("tally", "not") == "not"
+        example
+        for example in records_of(folder / "events" / "examples")
+        if example.get("tally", "not") == "not"
     ]
-    found = Counter((one["request_id"], one["click"]) for one in examples)
+    found = Counter((example["request_id"], example["click"]) for example in examples)
     assert found == Counter((f"r{n}", int(n in CLICKED)) for n in range(90))
     resumed = learned(folder, "loop")
     assert (resumed["examples_before"], resumed["examples"]) == (examples_before, 90)
@@ -96,7 +96,9 @@ def test_a_released_store_is_served_as_it_was_and_goes_on(
     verify(tmp_path / "stores" / name)
 
 
-@pytest.mark.parametrize("release", [one for one, names in RELEASES.items() if "logistic" in names])
+@pytest.mark.parametrize(
+    "release", [release for release, names in RELEASES.items() if "logistic" in names]
+)
 def test_a_released_snapshot_can_be_read(release: str, tmp_path: Path) -> None:
     unpacked(release, tmp_path)
     found = admin("snapshot", "verify", "launch", "--target", tmp_path / "stores" / "logistic")
@@ -166,7 +168,9 @@ def test_a_released_loop_with_statistics_and_histories_counts_each_event_once(
     with job.serve() as loop:
         send_traffic(loop, 90, 90 + USERS)
         until(lambda: len(records_of(impressions)) >= 90 + USERS, "all impressions are logged")
-    histories = {one["user"]: one["clicked as served"] for one in records_of(impressions)[90:]}
+    histories = {
+        record["user"]: record["clicked as served"] for record in records_of(impressions)[90:]
+    }
     assert histories == {
         user: [n % ITEMS for n in reversed(CLICKED) if n % USERS == user] for user in range(USERS)
     }

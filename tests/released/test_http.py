@@ -53,9 +53,12 @@ def test_released_requests_get_the_released_responses(server: tuple[str, Path]) 
     for recorded in json.loads((folder / "exchanges.json").read_text()):
         request = recorded["request"]
         assert_matches(exchange(address, *request), recorded, json.dumps(request))
-    assert [one["n"] for one in records_of(folder / "received" / "orders")] == [1, 2, 3, 4, 5]
+    assert [record["n"] for record in records_of(folder / "received" / "orders")] == [1, 2, 3, 4, 5]
     actions = records_of(folder / "received" / "actions")
-    assert [(one["action"], one["value"]) for one in actions] == [("click", 1), ("rate", 4)]
+    assert [(action["action"], action["value"]) for action in actions] == [
+        ("click", 1),
+        ("rate", 4),
+    ]
 
 
 def facts(document: dict[str, Any]) -> Iterator[tuple[str, ...]]:
@@ -74,7 +77,7 @@ def facts(document: dict[str, Any]) -> Iterator[tuple[str, ...]]:
         schema = resolved(node)
         types = schema.get("type", [])
         yield at
-        yield from ((*at, f":{one}") for one in ([types] if isinstance(types, str) else types))
+        yield from ((*at, f":{kind}") for kind in ([types] if isinstance(types, str) else types))
         yield from ((*at, name, "!") for name in schema.get("required", []))
         for option in schema.get("anyOf", []):
             yield from of_schema(option, *at)
@@ -86,10 +89,10 @@ def facts(document: dict[str, Any]) -> Iterator[tuple[str, ...]]:
     for route, methods in document["paths"].items():
         for method, operation in methods.items():
             yield route, method, "request"
-            for one in operation.get("parameters", []):
-                at = (route, method, "request", f"{one['in']} {one['name']}")
-                yield from of_schema(one["schema"], *at)
-                if one.get("required"):
+            for parameter in operation.get("parameters", []):
+                at = (route, method, "request", f"{parameter['in']} {parameter['name']}")
+                yield from of_schema(parameter["schema"], *at)
+                if parameter.get("required"):
                     yield (*at, "!")
             bodies = {"request": operation.get("requestBody"), **operation["responses"]}
             for name, body in bodies.items():

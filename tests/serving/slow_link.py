@@ -43,7 +43,7 @@ def slow_link(target: str) -> Iterator[tuple[str, threading.Event]]:
         yield f"127.0.0.1:{listener.getsockname()[1]}", passing
     finally:
         passing.set()
-        for one in (listener, *sockets):
+        for connection in (listener, *sockets):
             with suppress(OSError):
-                one.shutdown(socket.SHUT_RDWR)
-            one.close()
+                connection.shutdown(socket.SHUT_RDWR)
+            connection.close()

@@ -75,23 +75,23 @@ def test_a_response_that_arrives_after_the_deadline_is_discarded(
     hedge_after_s: float | None,
 ) -> None:
     with (
-        logging_server() as one,
-        slow_link(one.server.target) as (target, passing),
+        logging_server() as served,
+        slow_link(served.server.target) as (target, passing),
         PredictClient(target, timeout_s=DEADLINE_S, hedge_after_s=hedge_after_s) as client,
     ):
         client.predict(CONTEXT, ITEMS, request_id="before")
-        until(lambda: one.written, "the receipt has arrived")
-        while one.server.requests().responded < 2:  # until the server has finished one in time
+        until(lambda: served.written, "the receipt has arrived")
+        while served.server.requests().responded < 2:  # until the server has finished one in time
             client.get_model()
             passing.clear()
             with pytest.raises(PredictError):
                 client.predict(CONTEXT, ITEMS, request_id="late", timeout_s=0.2)
             passing.set()
         client.predict(CONTEXT, ITEMS, request_id="after")
-        until(lambda: "after" in one.written, "the last receipt has arrived")
-    assert one.written == ["before"] * TOP + ["after"] * TOP
-    assert one.server.requests().unused_impressions >= TOP
-    assert one.count("unconfirmed") == 0
+        until(lambda: "after" in served.written, "the last receipt has arrived")
+    assert served.written == ["before"] * TOP + ["after"] * TOP
+    assert served.server.requests().unused_impressions >= TOP
+    assert served.count("unconfirmed") == 0
 
 
 @pytest.mark.system
@@ -105,13 +105,18 @@ def test_only_the_winner_of_a_hedged_call_is_written() -> None:
         PredictClient([slow, fast], timeout_s=DEADLINE_S, hedge_after_s=0.01) as client,
         ThreadPoolExecutor(1) as thread,
     ):
-        for one in (loser, winner):
-            one.server.get_ready()
-        until(lambda: all(one.is_connected for one in client._roster.in_turn()), "both are up")
+        for served in (loser, winner):
+            served.server.get_ready()
+        until(
+            lambda: all(server.is_connected for server in client._roster.in_turn()), "both are up"
+        )
         slow_passes.clear()
         fast_passes.clear()
         call = thread.submit(client.predict, CONTEXT, ITEMS, request_id="hedged")
-        until(lambda: all(one.server.requests().responded for one in (loser, winner)), "both ended")
+        until(
+            lambda: all(served.server.requests().responded for served in (loser, winner)),
+            "both ended",
+        )
         fast_passes.set()
         call.result()
         slow_passes.set()
@@ -135,44 +140,44 @@ def test_a_caller_that_leaves_during_the_prediction_needs_no_receipt(how: str) -
         def time_remaining(self) -> float | None:
             return 0.0 if how == "timed out" else None
 
-    with logging_server() as one:
+    with logging_server() as served:
         body = named_request(CONTEXT, ITEMS).SerializeToString()
-        model, request = one.server.router.decode(body)
+        model, request = served.server.router.decode(body)
         with pytest.raises(TooLateError):
             model.predict(request, Leaving())
-    assert (one.written, one.count("unused")) == ([], TOP)
+    assert (served.written, served.count("unused")) == ([], TOP)
 
 
 @pytest.mark.system
 def test_clients_that_send_no_receipt_keep_their_impressions() -> None:
-    with logging_server() as one, grpc.insecure_channel(one.server.target) as channel:
+    with logging_server() as served, grpc.insecure_channel(served.server.target) as channel:
         stub, request = pb_grpc.PredictStub(channel), named_request(CONTEXT, ITEMS)
         request.request_id = "announced"
         stub.Predict(request, timeout=DEADLINE_S, metadata=[(RECEIPT_KEY, "never sent")])
         request.request_id = "old"
         stub.Predict(request, timeout=DEADLINE_S)
-        until(lambda: one.written, "the old client's impressions are written")
-        assert one.written == ["old"] * TOP
+        until(lambda: served.written, "the old client's impressions are written")
+        assert served.written == ["old"] * TOP
 
         def is_written() -> bool:
-            one.world.clock.advance_s(RECEIPT_TIMEOUT_S)
+            served.world.clock.advance_s(RECEIPT_TIMEOUT_S)
             stub.Predict(request, timeout=DEADLINE_S, metadata=[(RECEIPT_KEY, "a later one")])
-            return "announced" in one.written
+            return "announced" in served.written
 
         until(is_written, "the receipt is overdue")
-    assert one.count("unconfirmed") >= TOP
+    assert served.count("unconfirmed") >= TOP
 
 
 @pytest.mark.system
 def test_receipts_need_the_token_but_do_not_use_its_rate() -> None:
     token = "a-token-that-is-long-enough"  # noqa: S105
     config = ServingConfig(tokens=(TokenSource(token, calls_per_s=0.001),))
-    with logging_server(config) as one:
-        with PredictClient(one.server.target, timeout_s=DEADLINE_S, token=token) as client:
+    with logging_server(config) as served:
+        with PredictClient(served.server.target, timeout_s=DEADLINE_S, token=token) as client:
             client.predict(CONTEXT, ITEMS)
-            until(lambda: one.written, "the receipt has arrived")
+            until(lambda: served.written, "the receipt has arrived")
         with (
-            grpc.insecure_channel(one.server.target) as channel,
+            grpc.insecure_channel(served.server.target) as channel,
             pytest.raises(grpc.RpcError) as caught,
         ):
             pb_grpc.ReceiptsStub(channel).Report(pb.ReportRequest(), timeout=DEADLINE_S)

@@ -146,12 +146,12 @@ def test_one_that_starts_answers_with_what_leaders_have_not_with_an_old_checkpoi
         assert not process.replica.ready
         at: list[tuple[int, ...]] = []
         process.replica.when_ready(
-            lambda: at.append(tuple(one.epoch for one in process.replica.version().shards))
+            lambda: at.append(tuple(shard.epoch for shard in process.replica.version().shards))
         )
         leaders.fix()
         wait_for(process, leaders)
         until(lambda: at, "it is told")
-        assert at == [tuple(one.epoch for one in leaders.cursors())]
+        assert at == [tuple(cursor.epoch for cursor in leaders.cursors())]
 
 
 def test_the_last_desired_state_holds_while_the_coordinator_is_away(leaders: Leaders) -> None:

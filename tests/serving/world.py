@@ -152,5 +152,8 @@ def predicted(server: PredictServer) -> float:
 
 def wait_until_used(client: PredictClient, *targets: str) -> None:
     """Wait until a client knows that these servers answer: before, it asks whoever is connected first."""
-    requested = [one for one in client._roster._servers if one.target in targets]
-    until(lambda: all(one.is_good() and one.is_connected for one in requested), f"use of {targets}")
+    requested = [server for server in client._roster._servers if server.target in targets]
+    until(
+        lambda: all(server.is_good() and server.is_connected for server in requested),
+        f"use of {targets}",
+    )

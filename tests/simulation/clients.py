@@ -122,7 +122,7 @@ class ShardClient:
             return do(server)
 
         call = self._cluster.network.send(where, process, name, handle, _DATA_S + wait_s, after)
-        self._in_flight = [*(one for one in self._in_flight if not one.done()), call]
+        self._in_flight = [*(future for future in self._in_flight if not future.done()), call]
         return call
 
 

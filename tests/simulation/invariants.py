@@ -125,16 +125,20 @@ class Checker:
         """Check that pruning left all files of the checkpoints and snapshots that the store lists."""
         with self._scheduler.atomic():
             listed = CheckpointCatalog(self._cluster.store).checkpoints()
-        for one in listed:
-            if one.missing_files and (one.pinned_by or one.at not in self._late):
-                self._scheduler.fail(RESTORES, f"checkpoint {one.at} lacks files")
+        for checkpoint in listed:
+            if checkpoint.missing_files and (
+                checkpoint.pinned_by or checkpoint.at not in self._late
+            ):
+                self._scheduler.fail(RESTORES, f"checkpoint {checkpoint.at} lacks files")
 
     def check_finished(self) -> None:
         """Check the store of a job that has stopped and reports that it finished."""
         stream, newest = self._cluster.stream, self.newest
         reached = [self.expanded(chain.positions) for chain in newest.shards] if newest else []
         always_listed = stream.lengths.keys() - stream.ever_unlisted
-        if not reached or not all(stream.is_read(each, always_listed) for each in reached):
+        if not reached or not all(
+            stream.is_read(positions, always_listed) for positions in reached
+        ):
             self._scheduler.fail(FINISHED, f"the shards are at {reached} of {stream.lengths}")
 
     def replicas_hold(self, skips: Skips) -> bool:
@@ -237,7 +241,7 @@ class Checker:
     def is_fenced(self, shard: ConcurrentShard, push: Push) -> bool:
         """Return whether the shard has acknowledged a fence against the sender."""
         return any(
-            push.generation < self._fences.get((shard, one.partition), 0) for one in push.spans
+            push.generation < self._fences.get((shard, span.partition), 0) for span in push.spans
         )
 
 

@@ -166,10 +166,10 @@ class Operator:
             self._snapshot(target)
             checkpoints = target.checkpoints()
         checkpoints = [
-            each
-            for each in checkpoints
-            if epoch in (None, each.epoch)
-            and stream.is_read(checker.expanded(each.positions), stream.compacted)
+            checkpoint
+            for checkpoint in checkpoints
+            if epoch in (None, checkpoint.epoch)
+            and stream.is_read(checker.expanded(checkpoint.positions), stream.compacted)
         ]
         if not checkpoints:
             raise NoCheckpointError("no checkpoint has trained on the compacted files")

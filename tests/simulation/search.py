@@ -42,7 +42,9 @@ def search(bug: str, seeds: Iterable[int]) -> Outcome | None:
     with planted(bug):
         failed = (outcome for outcome in map(run, seeds) if outcome.violation)
         wanted = INVARIANTS[bug]
-        return next((each for each in failed if wanted in (None, each.violation.invariant)), None)
+        return next(
+            (result for result in failed if wanted in (None, result.violation.invariant)), None
+        )
 
 
 def recorded_first(bug: str) -> list[int]:

@@ -152,7 +152,9 @@ class ServedChecker:
         return (
             at in counts
             and self._serve(NAME, counts[at])
-            and all(each.program.server.live == live for each in self._cluster.replica_instances)
+            and all(
+                instance.program.server.live == live for instance in self._cluster.replica_instances
+            )
         )
 
     def _serve(self, model: str | None, counts: Mapping[int, float]) -> bool:

@@ -215,8 +215,8 @@ def _fids(partition: str, offset: int) -> tuple[int, int]:
 
 
 @cache
-def _owner(one: int, shards: int) -> int:
-    return int(even_shard_map(shards)[bucket_of(np.array([one], dtype=np.uint64))[0]])
+def _owner(key: int, shards: int) -> int:
+    return int(even_shard_map(shards)[bucket_of(np.array([key], dtype=np.uint64))[0]])
 
 
 @cache

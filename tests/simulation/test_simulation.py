@@ -32,10 +32,10 @@ def test_no_seed_violates_an_invariant(group):
 
 def test_a_seed_gives_the_same_trace_twice_and_other_seeds_do_not():
     first, again = ([run(seed) for seed in seeds] for seeds in (range(8), reversed(range(8))))
-    assert [(one.events, one.digest) for one in first] == [
-        (one.events, one.digest) for one in reversed(again)
+    assert [(result.events, result.digest) for result in first] == [
+        (result.events, result.digest) for result in reversed(again)
     ]
-    assert len({one.digest for one in first}) == len(first)
+    assert len({result.digest for result in first}) == len(first)
 
 
 @pytest.mark.system

@@ -65,11 +65,11 @@ def test_choices_of_a_slate_count_by_those_above_them() -> None:
     )
     expected = dict.fromkeys(("ips", "doubly_robust"), 0.0)
     for slate in permutations(range(3), 2):
-        left = [one for one in range(3) if one != slate[0]]
+        left = [item for item in range(3) if item != slate[0]]
         best = [0, left[0]]
         propensities = [
-            epsilon / number + (1 - epsilon) * (one == greedy)
-            for number, one, greedy in zip((3, 2), slate, best, strict=True)
+            epsilon / number + (1 - epsilon) * (item == greedy)
+            for number, item, greedy in zip((3, 2), slate, best, strict=True)
         ]
         choices = LoggedChoices(
             np.array([0, 0, 1, 1]),
@@ -292,4 +292,6 @@ def test_a_binary_reward_is_read_as_in_training(rewards, mean, warning, tmp_path
     arguments = ["evaluate", str(tmp_path / "log.csv"), "--target", "0.5", "--json"]
     found = json.loads(CliRunner().invoke(app, arguments).stdout)
     assert (found["logged"][0], found["ips"][0]) == pytest.approx((mean, mean))
-    assert [each.partition(",")[0] for each in found["warnings"]] == ([warning] if warning else [])
+    assert [warning.partition(",")[0] for warning in found["warnings"]] == (
+        [warning] if warning else []
+    )

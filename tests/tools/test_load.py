@@ -95,8 +95,8 @@ def test_synthetic_requests_have_every_feature_once() -> None:
     for shared in (0.0, 0.5, 1.0):
         made = next(SyntheticRequests(7, shared, 10).requests(FIELDS, np.random.default_rng(1)))
         columns = [*made.packed.context, *made.packed.candidates]
-        assert sorted(one.name for one in columns) == sorted(one.name for one in FIELDS)
-        assert {len(one.lengths) or len(one.ints.values) or len(one.numbers.values) for one in made.packed.candidates} == {7}  # fmt: skip
+        assert sorted(column.name for column in columns) == sorted(field.name for field in FIELDS)
+        assert {len(column.lengths) or len(column.ints.values) or len(column.numbers.values) for column in made.packed.candidates} == {7}  # fmt: skip
 
 
 def test_a_log_has_the_same_requests_in_any_form(tmp_path: Path) -> None:
@@ -114,7 +114,7 @@ def test_a_log_has_the_same_requests_in_any_form(tmp_path: Path) -> None:
     )
     of_table = list(read_requests(str(table), FIELDS, 100))
     of_objects = list(read_requests(str(objects), FIELDS, 100))
-    assert [one.name for one in of_table[0].packed.context] == ["user_id"]
+    assert [column.name for column in of_table[0].packed.context] == ["user_id"]
     assert of_table[0] == of_objects[0]
     assert len(of_table) == len(of_objects) == 2
 

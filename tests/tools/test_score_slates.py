@@ -34,7 +34,7 @@ HEADER = "slate,ts,user,item,age"
 
 @pytest.fixture(scope="module")
 def job(tmp_path_factory):
-    shown = [one | {"slate": n // 5, "user": n // 5 % 12} for n, one in enumerate(records())]
+    shown = [record | {"slate": n // 5, "user": n // 5 % 12} for n, record in enumerate(records())]
     job = shop_job(
         tmp_path_factory.mktemp("slates"),
         shown,

@@ -158,7 +158,10 @@ def test_a_gradient_scaler_unscales_and_skips_overflows(fused):
 
 def test_a_scheduler_applies_even_if_it_starts_at_zero():
     pair = Pair()
-    schedulers = {one: optim.lr_scheduler.LambdaLR(one, lambda t: t / 3) for *_, one in pair.sides}
+    schedulers = {
+        optimizer: optim.lr_scheduler.LambdaLR(optimizer, lambda t: t / 3)
+        for *_, optimizer in pair.sides
+    }
     pair.check(lambda *step: (ordinary(*step), schedulers[step[2]].step()))
 
 
@@ -174,7 +177,9 @@ def test_a_named_optimizer_and_a_fixed_rate_override_the_pytorch_optimizer():
 def test_another_optimizer_keeps_the_weights_and_starts_with_fresh_state():
     pair = Pair(partial(optim.Adagrad, lr=0.1))
     pair.check(ordinary)
-    pair.sides = [(f, one, optim.SparseAdam(one.parameters(), 0.1)) for f, one, _ in pair.sides]
+    pair.sides = [
+        (f, module, optim.SparseAdam(module.parameters(), 0.1)) for f, module, _ in pair.sides
+    ]
     pair.check(ordinary)
 
 

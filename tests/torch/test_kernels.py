@@ -61,9 +61,9 @@ def test_sums_equal_those_of_a_dictionary(width, n, distinct):
         [(keys[part], part, grads[part]) for part in np.array_split(np.arange(n), 3)]
     )
     assert total.keys.tolist() == list(places)
-    assert total.hints.tolist() == [one[0] for one in places.values()]
-    assert total.counts.tolist() == [len(one) for one in places.values()]
-    assert total.grads.tolist() == [sum(grads[one]).tolist() for one in places.values()]
+    assert total.hints.tolist() == [indexes[0] for indexes in places.values()]
+    assert total.counts.tolist() == [len(indexes) for indexes in places.values()]
+    assert total.grads.tolist() == [sum(grads[indexes]).tolist() for indexes in places.values()]
 
 
 @WIDTHS

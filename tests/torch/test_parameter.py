@@ -103,7 +103,9 @@ def test_weight_decay_warns_if_it_is_slow_or_ignored(monkeypatch):
 )
 def test_averages_match_while_the_table_grows(average):
     pair = Pair()
-    means = {one: swa_utils.AveragedModel(one, multi_avg_fn=average) for _, one, _ in pair.sides}
+    means = {
+        module: swa_utils.AveragedModel(module, multi_avg_fn=average) for _, module, _ in pair.sides
+    }
     pair.check(lambda *step: (ordinary(*step), means[step[1]].update_parameters(step[1])))
     torch.testing.assert_close(means[pair.ours](IDS), means[pair.plain].module.weight)
 

@@ -38,8 +38,8 @@ def through_file(state):
     return torch.load(io.BytesIO(file.getvalue()), weights_only=True)
 
 
-def assert_equal(one, other):
-    torch.testing.assert_close(one.state_dict(), other.state_dict(), atol=0, rtol=0)
+def assert_equal(first, other):
+    torch.testing.assert_close(first.state_dict(), other.state_dict(), atol=0, rtol=0)
 
 
 @pytest.mark.parametrize(
@@ -68,7 +68,7 @@ def test_training_resumes_bit_identically(name, assign):
 
 @pytest.mark.parametrize(
     "copied",
-    [copy.deepcopy, lambda one: pickle.loads(pickle.dumps(one))],  # noqa: S301
+    [copy.deepcopy, lambda original: pickle.loads(pickle.dumps(original))],  # noqa: S301
 )
 def test_a_copy_is_independent_and_trains_identically(copied):
     model = Model()

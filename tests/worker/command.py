@@ -147,7 +147,7 @@ def opened(
                 windows=request.windows,
                 pass_number=number,
             )
-            names = [name_in_pass(one, number) for one in request.partitions]
+            names = [name_in_pass(partition, number) for partition in request.partitions]
             stream = reader.read(names, request.states, only_uneven=request.only_uneven)
             left = drop_skipped(stream, skips_in_pass(request.skips, number))
             yield number, prepare(left, examples, SystemClock(), unique=unique)

@@ -66,7 +66,8 @@ class PagedSource(ListSource):
         found = super().chunk(partition, begin, end)
         own = [self.records[partition][offset] for offset in found.offsets.tolist()]
         columns = {
-            name: pa.array([one[name] for one in own], kind) for name, kind in self.kinds.items()
+            name: pa.array([record[name] for record in own], kind)
+            for name, kind in self.kinds.items()
         }
         return EventChunk(
             found.span, found.offsets, pa.RecordBatch.from_pydict(columns), found.rejected
@@ -75,10 +76,12 @@ class PagedSource(ListSource):
     @cached_property
     def kinds(self) -> dict[str, pa.DataType]:
         names = dict.fromkeys(
-            name for each in self.records.values() for one in each for name in one
+            name for records in self.records.values() for record in records for name in record
         )
         is_list = any(
-            isinstance(one["item"], list) for each in self.records.values() for one in each
+            isinstance(record["item"], list)
+            for records in self.records.values()
+            for record in records
         )
         return {
             name: pa.list_(kind) if is_list and name in ("item", RATING, *LABELS) else kind
@@ -184,7 +187,7 @@ class Watched(Statistics):
 
 
 def watched(statistics: Statistics) -> Watched:
-    return Watched(*(getattr(statistics, one.name) for one in fields(statistics)))
+    return Watched(*(getattr(statistics, member.name) for member in fields(statistics)))
 
 
 def new_shards(plan: Plan, shards: int) -> list[Shard]:
@@ -197,7 +200,7 @@ def learn(
     *,
     generation: int = 1,
     partitions: Sequence[str] | None = None,
-    change: Callable[[Prepared], Prepared] = lambda one: one,
+    change: Callable[[Prepared], Prepared] = lambda prepared: prepared,
     **options: Any,
 ) -> F32:
     """Have a worker learn from where the shards stand; what examples saw, float32[n, inputs]. It ends where a
@@ -231,7 +234,9 @@ def learn(
 def replay_of(plan: Plan) -> Replay:
     features = plan.examples.features
     assert features.statistics is not None
-    return Replay(features.statistics, {one.name: one.slot for one in features.with_fids})
+    return Replay(
+        features.statistics, {feature.name: feature.slot for feature in features.with_fids}
+    )
 
 
 def counted(shards: Sequence[Shard]) -> dict[int, U32]:
@@ -239,8 +244,8 @@ def counted(shards: Sequence[Shard]) -> dict[int, U32]:
     rows = [shard.table(Statistics.table).export() for shard in shards]
     return {
         fid: words
-        for each in rows
-        for fid, words in zip(each.fids.tolist(), each.weights.view(np.uint32), strict=True)
+        for delta in rows
+        for fid, words in zip(delta.fids.tolist(), delta.weights.view(np.uint32), strict=True)
     }
 
 

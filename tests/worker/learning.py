@@ -96,9 +96,9 @@ def prepared(*stream: MicroBatch) -> list[Prepared]:
     return list(prepare(stream, EXAMPLES, ManualClock(77)))
 
 
-def spoilt(one: Prepared) -> Prepared:
+def spoilt(batch: Prepared) -> Prepared:
     """The batch with inputs that are finite, and whose gradients are beyond what any may be."""
-    return replace(one, batch=replace(one.batch, dense=np.full_like(one.batch.dense, 1e20)))
+    return replace(batch, batch=replace(batch.batch, dense=np.full_like(batch.batch.dense, 1e20)))
 
 
 def make_model(kind: str = "logistic") -> Model:
@@ -134,17 +134,19 @@ def example_learner(
     return ExampleLearner(layout, RoutingClient([shard]), generation, Stages(ManualClock()))
 
 
-def ready(one: Prepared, layout: FeatureLayout = FEATURES.layout) -> Ready:
-    return Ready(one, LookupBuilder(layout.tables).build(one.batch))
+def ready(batch: Prepared, layout: FeatureLayout = FEATURES.layout) -> Ready:
+    return Ready(batch, LookupBuilder(layout.tables).build(batch.batch))
 
 
-def learn(learner: Learner, one: Prepared, layout: FeatureLayout = FEATURES.layout) -> BatchResult:
+def learn(
+    learner: Learner, batch: Prepared, layout: FeatureLayout = FEATURES.layout
+) -> BatchResult:
     """Learn one batch to its end; what became of it."""
-    learner.offer(ready(one, layout))
+    learner.offer(ready(batch, layout))
     learner.advance()
     learner.land()
     [outcome] = learner.collect()
-    assert outcome.prepared is one
+    assert outcome.prepared is batch
     return outcome.learned
 
 

@@ -58,32 +58,35 @@ class Replay:
 
     def learn(self, examples: Iterable[Example]) -> F32:
         """Count all examples of a stream, and return the inputs that each sees: float32[n, inputs]."""
-        seen = [self._page(list(page)) for _, page in groupby(examples, key=lambda one: one.page)]
+        seen = [
+            self._page(list(page))
+            for _, page in groupby(examples, key=lambda example: example.page)
+        ]
         return np.concatenate([np.empty((0, len(self.statistics.inputs)), np.float32), *seen])
 
     def rows(self, now_s: int) -> dict[int, U32]:
         """Of ids that were seen within two of the longest windows, by fid."""
         keep_s = 2 * max(self.statistics.windows_s)
         return {
-            one: events.row()
-            for one, events in self.known.items()
+            key: events.row()
+            for key, events in self.known.items()
             if events.last and events.last * TICK_S > now_s - keep_s
         }
 
     def _page(self, page: Sequence[Example]) -> F32:
         tick = page[0].tick
-        own = [self._ids(one, tick) for one in page]
+        own = [self._ids(example, tick) for example in page]
         inputs = [
-            self._in_context([self._measure(one, ids, tick) for ids in own], one)
-            for one in self.statistics.inputs
+            self._in_context([self._measure(statistic, ids, tick) for ids in own], statistic)
+            for statistic in self.statistics.inputs
         ]
         self.count(page)
         return np.array(inputs, np.float32).T.reshape(len(page), -1)
 
     def count(self, page: Sequence[Example]) -> None:
         """Count what was shown at once."""
-        own = [self._ids(one, page[0].tick) for one in page]
-        has_marks = any(one.after for one in self.statistics.counted)
+        own = [self._ids(example, page[0].tick) for example in page]
+        has_marks = any(key.after for key in self.statistics.counted)
         for example, ids in zip(page, own, strict=True):
             event = Event(
                 example.tick,
@@ -92,8 +95,8 @@ class Replay:
                 example.numbers,
                 example.time_s % TICK_S * 1_000_000 << 39 if has_marks else 0,
             )
-            for one in {ALL, *ids.values()} - {0}:
-                self.known[one].events.append(event)
+            for key in {ALL, *ids.values()} - {0}:
+                self.known[key].events.append(event)
 
     def _ids(self, example: Example, tick: int) -> dict[CounterKey, int]:
         """The fid of each counted thing; 0: it has none."""
@@ -108,37 +111,37 @@ class Replay:
         return found
 
     def _item(self, example: Example) -> int:
-        after = [one for one in self.statistics.counted if one.after]
+        after = [key for key in self.statistics.counted if key.after]
         if not after:
             return 0
         name = after[0].of[1]
         return fid(self.slots[name], example.ids[name]) & IDENTITY
 
-    def _measure(self, one: Statistic, ids: dict[CounterKey, int], tick: int) -> float:
-        events = self.known[ids[one.of]] if one.of.of else self.known[ALL]
-        if one.of.of and ids[one.of] == 0:
+    def _measure(self, statistic: Statistic, ids: dict[CounterKey, int], tick: int) -> float:
+        events = self.known[ids[statistic.of]] if statistic.of.of else self.known[ALL]
+        if statistic.of.of and ids[statistic.of] == 0:
             events = Events(self.statistics.rule)
-        if one.measure == "mean":
-            return self._mean(events, one, tick)
-        outcome = [VIEW, *self.statistics.labels].index(one.outcome or VIEW)
-        if one.measure == "age":
+        if statistic.measure == "mean":
+            return self._mean(events, statistic, tick)
+        outcome = [VIEW, *self.statistics.labels].index(statistic.outcome or VIEW)
+        if statistic.measure == "age":
             return events.age(tick)
-        if one.measure == "since":
+        if statistic.measure == "since":
             return events.since(tick, outcome)
-        window_s = one.window_s or self.statistics.windows_s[0]
+        window_s = statistic.window_s or self.statistics.windows_s[0]
         found = events.window(tick, window_s, outcome)
-        if one.measure == "count":
+        if statistic.measure == "count":
             return 1.0 + found
         longest = max(self.statistics.windows_s)
-        views, acted = (self.known[ALL].window(tick, longest, each) for each in (0, outcome))
+        views, acted = (self.known[ALL].window(tick, longest, index) for index in (0, outcome))
         usual = (acted + 1.0) / (max(views, acted) + 10.0)
         others = max(events.window(tick, window_s, 0) - found, 0.0)
         return (found + 10.0 * usual) / (others + 10.0 * (1.0 - usual))
 
-    def _mean(self, events: Events, one: Statistic, tick: int) -> float:
+    def _mean(self, events: Events, statistic: Statistic, tick: int) -> float:
         """As if there were ten more numbers, each the mean of all."""
-        column = self.statistics.numbers.index(one.outcome)
-        many, total = events.numbers(tick, one.window_s, column)
+        column = self.statistics.numbers.index(statistic.outcome)
+        many, total = events.numbers(tick, statistic.window_s, column)
         longest = max(self.statistics.windows_s)
         of_all, total_of_all = self.known[ALL].numbers(tick, longest, column)
         if of_all:
@@ -146,12 +149,12 @@ class Replay:
         return float(total / many) if many else math.nan
 
     @staticmethod
-    def _in_context(measured: list[float], one: Statistic) -> list[float]:
-        context = one.context
+    def _in_context(measured: list[float], statistic: Statistic) -> list[float]:
+        context = statistic.context
         if context == "size":
             return [float(len(measured))] * len(measured)
-        if one.measure != "mean":
-            measured = [binary_logarithm(one) for one in measured]
+        if statistic.measure != "mean":
+            measured = [binary_logarithm(value) for value in measured]
         values = np.array(measured, np.float32).astype(float)
         if context == "lead":
             return list(values - values.mean())

@@ -82,7 +82,7 @@ def timed_source(
     bad: frozenset[int] = frozenset(),
 ) -> ListSource:
     """Partitions of as many records as they have times."""
-    sizes = {name: len(each) for name, each in times.items()}
+    sizes = {name: len(timestamps) for name, timestamps in times.items()}
     return ListSource(sizes, chunk_sizes or [3], bad, times)
 
 

@@ -47,10 +47,10 @@ def check(stream: Stream, **options: Any) -> None:
     shards = new_shards(plan, 1 if options.get("by_example") else 2)
     seen = learn(plan, shards, **options)
     examples = stream.examples(plan)
-    examples = [one for one in examples if one.time_s < examples[0].time_s + 10_000]
+    examples = [example for example in examples if example.time_s < examples[0].time_s + 10_000]
     replay = replay_of(plan)
     assert_same_inputs(seen, replay.learn(examples))
-    assert_same_rows(shards, replay.rows(max(one.time_s for one in examples)))
+    assert_same_rows(shards, replay.rows(max(example.time_s for example in examples)))
 
 
 @pytest.mark.parametrize("options", [{"by_example": True}, {}, {"staleness": 2}], ids=str)
@@ -76,7 +76,7 @@ def test_a_batch_that_is_dropped_is_counted(options: dict[str, Any]) -> None:
     own = [replace(page, more={"price": 1}) for page in pages()]
     price = {"name": "price", "kind": "numeric", "missing": 0.0, "scale": 1.0}
 
-    def spoil(one: Prepared) -> Prepared:
-        return spoilt(one) if 10 <= one.records.begin < 20 else one
+    def spoil(batch: Prepared) -> Prepared:
+        return spoilt(batch) if 10 <= batch.records.begin < 20 else batch
 
     check(Stream({"a": own}, changes={"features": [USER, ITEM, price]}), change=spoil, **options)

@@ -59,7 +59,7 @@ def log_of(items, clicks, *, first=0, every_s=1, **per_request):
         "item": items.ravel(),
         "click": np.broadcast_to(clicks, items.shape).ravel().astype(np.int8),
     }
-    more = {name: np.broadcast_to(one, n).repeat(places) for name, one in per_request.items()}
+    more = {name: np.broadcast_to(value, n).repeat(places) for name, value in per_request.items()}
     return pa.record_batch(columns | more)
 
 
@@ -86,13 +86,13 @@ def joined(folder, log):
     joiner = Joiner(join_spec(job, ErrorLocations(job.document)))
     acted = where(log, log["click"].to_numpy() == 1).to_pylist()
     actions = [
-        one | {"action": name, "event_ts_us": one["event_ts_us"] + (at % 50 + wait) * SECOND}
-        for at, one in enumerate(acted)
+        record | {"action": name, "event_ts_us": record["event_ts_us"] + (at % 50 + wait) * SECOND}
+        for at, record in enumerate(acted)
         for name, wait in (("click", 0), ("buy", 5))
     ]
     steps = [joiner.step(log.drop_columns("click"), pa.RecordBatch.from_pylist(actions), START)]
     steps.append(joiner.step(None, None, AFTER_ALL))
-    return concatenated([one.examples for one in steps if one.examples is not None])
+    return concatenated([step.examples for step in steps if step.examples is not None])
 
 
 def state_after(plan, partition, records, begin, end, before=None):
@@ -101,8 +101,8 @@ def state_after(plan, partition, records, begin, end, before=None):
     own = records.slice(begin, end - begin)
     times = own["event_ts_us"].to_numpy()
     raw = MicroBatch(0, len(own), (partition,), (begin,), None, np.arange(len(own)), own, times)
-    for one in prepare([raw], plan.examples, SystemClock(), lambda _: 250, keeps_raw=True):
-        ledger.account(one, BatchResult(np.full(one.batch.size, 0.5, np.float32)))
+    for batch in prepare([raw], plan.examples, SystemClock(), lambda _: 250, keeps_raw=True):
+        ledger.account(batch, BatchResult(np.full(batch.batch.size, 0.5, np.float32)))
     return WorkerState.decode(ledger.state().encode())
 
 
@@ -127,8 +127,8 @@ def test_two_workers_that_restart_count_each_request_and_click_once(tmp_path, ke
     examples = joined(tmp_path, log)
     parts = {f"p{n}": where(examples, partitions_of(examples, 2, "") == n) for n in range(2)}
     # The restart splits a slate, and some records are read again.
-    saved = merge_states([state_after(plan, *one, 0, 700) for one in parts.items()])
-    later = [state_after(plan, *one, 400, 10**6, saved) for one in parts.items()]
+    saved = merge_states([state_after(plan, *part, 0, 700) for part in parts.items()])
+    later = [state_after(plan, *part, 400, 10**6, saved) for part in parts.items()]
     total = metrics_of(merge_states([saved, *later]), plan.train.metrics).earnings.total()
     shares = np.bincount(items[::2, 0]) / (N / 2)
     assert (total.requests, total.clicks) == (N, clicks.sum())
@@ -157,7 +157,7 @@ def test_recent_metrics_follow_a_change_and_the_state_stays_small():
         pytest.approx(1 / 11, abs=1e-3),
     )
     assert len(earnings.periods()) < 100
-    assert max(len(one.items) for _, one in earnings.periods()) == 128
+    assert max(len(traffic.items) for _, traffic in earnings.periods()) == 128
 
 
 def test_recent_clicks_leave_out_requests_that_still_await_their_clicks():
@@ -232,7 +232,7 @@ def test_a_loop_with_perfect_predictions_is_judged_by_what_it_earns(log, good, w
     metrics.earnings.update([log])
     verdict = verdict_on(metrics)
     assert verdict.good is good, verdict.text
-    assert all(one in verdict.text for one in words), verdict.text
+    assert all(word in verdict.text for word in words), verdict.text
 
 
 def test_an_old_lift_does_not_hide_a_new_collapse():
@@ -256,12 +256,12 @@ def test_every_display_leads_with_what_the_loop_earns():
         progress_panel("shop", progress),
         status_panel(job.status),
     ):
-        text = "".join(one.text for one in Console(width=400).render(shown)).lower()
+        text = "".join(segment.text for segment in Console(width=400).render(shown)).lower()
         assert text.index("0.334") < text.index("-100%") < text.index("auc")
     samples = {
-        (one.name, *one.labels.values()): one.value
+        (sample.name, *sample.labels.values()): sample.value
         for family in JobMetrics(lambda: job).collect()
-        for one in family.samples
+        for sample in family.samples
     }
     assert samples["trilith_loop_clicks_per_request", "recent"] == 0.334
     assert samples["trilith_job_problem", "loop", "warning", "yes"] == 1

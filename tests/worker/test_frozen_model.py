@@ -56,8 +56,8 @@ def test_it_predicts_what_a_replica_restored_at_that_epoch_does(
     shard = make_shard(kind)
     learner = example_learner(shard) if by_example else batch_learner(make_model(kind), [shard])
     for begin in range(0, 640, STEP):
-        [one] = prepared(records(begin, begin + STEP))
-        learn(learner, one)
+        [batch] = prepared(records(begin, begin + STEP))
+        learn(learner, batch)
     frozen = FrozenModel(FROZEN_S, make_model(kind), FEATURES.layout)
     frozen.begin([shard])
     frozen.freeze()
@@ -78,14 +78,14 @@ def test_it_is_as_old_as_was_asked_and_sees_a_small_share() -> None:
     bases: dict[int, Block] = {}
     requested, end = 0, 12_800
     for begin in range(0, end, STEP):
-        [one] = prepared(records(begin, begin + STEP))
-        learn(learner, one)
-        found = frozen.ask(one.batch)
+        [batch] = prepared(records(begin, begin + STEP))
+        learn(learner, batch)
+        found = frozen.ask(batch.batch)
         bases[begin + STEP - 1] = shard.export(0)  # one record a second
         if found is None:
             continue
         requested += len(found.rows)
-        times_s = one.batch.event_ts_us[found.rows] / SECOND_US
+        times_s = batch.batch.event_ts_us[found.rows] / SECOND_US
         old_enough = [
             base
             for at, base in bases.items()
@@ -93,7 +93,7 @@ def test_it_is_as_old_as_was_asked_and_sees_a_small_share() -> None:
         ]
         assert any(
             np.array_equal(
-                by_a_replica("logistic", shard, base, one.batch)[found.rows], found.probabilities
+                by_a_replica("logistic", shard, base, batch.batch)[found.rows], found.probabilities
             )
             for base in old_enough
         )
@@ -105,9 +105,9 @@ def test_a_copy_from_before_a_rollback_predicts_nothing_after_it() -> None:
     learner = example_learner(shard)
     frozen = FrozenModel(FROZEN_S, make_model(), FEATURES.layout)
     frozen.begin([shard])
-    [one] = prepared(records(0, 6_000))
-    learn(learner, one)
-    assert frozen.ask(one.batch) is None
+    [batch] = prepared(records(0, 6_000))
+    learn(learner, batch)
+    assert frozen.ask(batch.batch) is None
     [later] = prepared(records(6_300, 6_400))
     frozen.begin([shard])
     assert frozen.ask(later.batch) is None

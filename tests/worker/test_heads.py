@@ -49,9 +49,9 @@ def learned(heads: tuple[Head, ...], labels: F32, experts: int | None = None) ->
     table = TableSpec(TABLE, model.row_width, AdaGrad(0.1), rows)
     shard = Shard(ShardSpec("m", (table,), tuple(dense), seed=3))
     learner = BatchLearner(model, RoutingClient([shard]), 0, Stages(ManualClock()))
-    for number, one in enumerate(BATCHES):
+    for number, batch in enumerate(BATCHES):
         own = labels[number * 40 : (number + 1) * 40]
-        found = learn(learner, replace(one, batch=replace(one.batch, labels=own)))
+        found = learn(learner, replace(batch, batch=replace(batch.batch, labels=own)))
         assert found.probabilities is not None
         assert found.probabilities.shape == own.shape
     return shard
@@ -73,9 +73,9 @@ def weights(shard: Shard) -> dict[str, F32]:
     return found | dense
 
 
-def same(one: dict[str, F32], other: dict[str, F32]) -> None:
-    assert one.keys() == other.keys()
-    for name, found in one.items():
+def same(first: dict[str, F32], other: dict[str, F32]) -> None:
+    assert first.keys() == other.keys()
+    for name, found in first.items():
         assert found.tobytes() == other[name].tobytes(), name
 
 

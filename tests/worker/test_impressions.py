@@ -57,9 +57,9 @@ def piece(begin: int, records: Sequence[Prices]) -> MicroBatch:
     at = np.arange(begin, begin + len(records))
     columns = {
         "user": pa.array([f"u{i}" for i in at], pa.string()),
-        "shown": pa.array([[*range(len(each))] for each in records], pa.list_(pa.int64())),
+        "shown": pa.array([[*range(len(labels))] for labels in records], pa.list_(pa.int64())),
         "prices": pa.array(list(records), pa.list_(pa.float64())),
-        "clicked": pa.array([0 if each else None for each in records], pa.int64()),
+        "clicked": pa.array([0 if labels else None for labels in records], pa.int64()),
     }
     return MicroBatch(
         begin, begin + len(at), ("p",), (begin,), None, at, pa.RecordBatch.from_pydict(columns), at
@@ -87,7 +87,7 @@ def test_a_batch_has_as_many_whole_records_as_fit(
             upto += 1
         expected.append((begin, upto))
         begin = upto
-    assert [(one.begin, one.end) for one in found] == expected
+    assert [(batch.begin, batch.end) for batch in found] == expected
     # Whoever goes on after any of them has the same ones.
     for number, (begin, _) in enumerate(expected):
         rest = batches(
@@ -97,23 +97,23 @@ def test_a_batch_has_as_many_whole_records_as_fit(
             stop,
             Sizes(EXPLODE.sizes),
         )
-        assert [(one.begin, one.end) for one in rest] == expected[number:]
+        assert [(batch.begin, batch.end) for batch in rest] == expected[number:]
 
 
 @given(st.lists(st.lists(st.none() | st.floats(0, 9), max_size=4), min_size=1, max_size=12))
 def test_a_record_is_learned_whole_or_not_at_all(records: list[Prices]) -> None:
-    [one] = prepare([piece(100, records)], EXAMPLES, ManualClock(5))
+    [batch] = prepare([piece(100, records)], EXAMPLES, ManualClock(5))
     good = [i for i, prices in enumerate(records) if prices and None not in prices]
     expected = [100 + i for i in good for _ in records[i]]
-    assert one.records.places.tolist() == one.batch.event_ts_us.tolist() == expected
-    assert one.records.columns.column("user").to_pylist() == [f"u{i}" for i in expected]
-    assert one.batch.dense[:, 0].tolist() == pytest.approx(
+    assert batch.records.places.tolist() == batch.batch.event_ts_us.tolist() == expected
+    assert batch.records.columns.column("user").to_pylist() == [f"u{i}" for i in expected]
+    assert batch.batch.dense[:, 0].tolist() == pytest.approx(
         [price for i in good for price in records[i]]
     )
-    assert one.batch.labels is not None
-    assert one.batch.labels.sum() == len(good)
-    assert one.batch.spans == (Span("p", 100, 100 + len(records)),)
-    assert [r.offset for r in one.records.rejected] == [
+    assert batch.batch.labels is not None
+    assert batch.batch.labels.sum() == len(good)
+    assert batch.batch.spans == (Span("p", 100, 100 + len(records)),)
+    assert [r.offset for r in batch.records.rejected] == [
         100 + i for i in range(len(records)) if i not in good
     ]
 
@@ -127,8 +127,8 @@ def learned(stream: list[MicroBatch], examples: ExampleSpec) -> tuple[dict[str, 
     lookups = LookupBuilder(examples.features.layout.tables)
     learner = BatchLearner(model, RoutingClient([shard]), 0, Stages(ManualClock()))
     predicted = []
-    for one in prepare(stream, examples, ManualClock()):
-        learner.offer(Ready(one, lookups.build(one.batch)))
+    for batch in prepare(stream, examples, ManualClock()):
+        learner.offer(Ready(batch, lookups.build(batch.batch)))
         learner.advance()
         [outcome] = learner.collect()
         assert outcome.learned.probabilities is not None
@@ -146,7 +146,7 @@ def test_lists_teach_the_same_as_a_flat_log() -> None:
     random = np.random.default_rng(7)
     records: list[Prices] = [random.random(4).tolist() for _ in range(60)]
     stream = list(batches(iter([piece(0, records)]), 0, lambda _: 32, None, Sizes(EXPLODE.sizes)))
-    assert {one.end - one.begin for one in stream} == {8, 4}
+    assert {batch.end - batch.begin for batch in stream} == {8, 4}
     found = EXPLODE.explode(piece(0, records).columns)
     flat = MicroBatch(
         *(0, 240, ("p",), (0,), None, np.arange(240)),
@@ -161,7 +161,7 @@ def test_lists_teach_the_same_as_a_flat_log() -> None:
 
 
 def test_the_quarantined_text_shows_the_item_to_blame() -> None:
-    [one] = prepare([piece(0, [[1.0, None, 2.0]])], EXAMPLES, ManualClock())
-    [rejected] = one.records.rejected
+    [batch] = prepare([piece(0, [[1.0, None, 2.0]])], EXAMPLES, ManualClock())
+    [rejected] = batch.records.rejected
     assert '"item": 1, "price": null' in rejected.record
-    assert one.batch.size == 0
+    assert batch.batch.size == 0

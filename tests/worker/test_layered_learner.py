@@ -51,12 +51,12 @@ def test_only_a_model_with_layers_needs_lookups() -> None:
 def test_the_first_batch_is_predicted_as_the_machine_alone_would() -> None:
     """By example, so the second half of the batch knows of the first; only then do the layers have a say."""
     (deep, deep_shard), (machine, _) = learner_of("deepfm"), learner_of("fm")
-    for one, same in ((FIRST, True), (NEXT, False)):
-        left, right = learn(deep, one).probabilities, learn(machine, one).probabilities
+    for batch, same in ((FIRST, True), (NEXT, False)):
+        left, right = learn(deep, batch).probabilities, learn(machine, batch).probabilities
         assert left is not None
         assert right is not None
         assert np.array_equal(left, right) is same
-        assert np.unique(left).size > one.batch.size // 2
+        assert np.unique(left).size > batch.batch.size // 2
     assert deep_shard.pull_dense()["mlp.out.weight"].any()
 
 
@@ -67,9 +67,9 @@ def test_layers_learn_what_the_machine_cannot() -> None:
         learner, _ = learner_of(kind)
         loss = []
         for begin in range(0, 6_400, 64):
-            [one] = prepared(records(begin, begin + 64))
-            labels = (np.abs(one.batch.dense[:, 0]) < 0.7).astype(np.float32)
-            found = learn(learner, replace(one, batch=replace(one.batch, labels=labels)))
+            [batch] = prepared(records(begin, begin + 64))
+            labels = (np.abs(batch.batch.dense[:, 0]) < 0.7).astype(np.float32)
+            found = learn(learner, replace(batch, batch=replace(batch.batch, labels=labels)))
             assert found.probabilities is not None
             loss.append(-np.log(np.abs(1 - labels - found.probabilities)).mean())
         losses[kind] = float(np.mean(loss[50:]))

@@ -179,11 +179,11 @@ def test_examples_in_batches_of_one_are_the_batch_learner() -> None:
     """Both take the same step where an example is a batch of its own and no fid comes twice in it."""
     (by_batch, left), (by_example, right) = learners()
     for offset in range(120):
-        [one] = prepared(records(offset, offset + 1))
-        unique = np.unique(one.batch.columns["tags"].fids)
-        columns = {**one.batch.columns, "tags": FidColumn(unique, np.array([0, len(unique)]))}
-        one = replace(one, batch=replace(one.batch, columns=columns))
-        first, second = learn(by_batch, one), learn(by_example, one)
+        [batch] = prepared(records(offset, offset + 1))
+        unique = np.unique(batch.batch.columns["tags"].fids)
+        columns = {**batch.batch.columns, "tags": FidColumn(unique, np.array([0, len(unique)]))}
+        batch = replace(batch, batch=replace(batch.batch, columns=columns))
+        first, second = learn(by_batch, batch), learn(by_example, batch)
         assert first.probabilities is not None
         assert second.probabilities is not None
         np.testing.assert_allclose(first.probabilities, second.probabilities, atol=1e-6)

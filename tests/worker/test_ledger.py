@@ -39,12 +39,14 @@ def with_rejected(good: MicroBatch, *offsets: int) -> MicroBatch:
 def test_every_example_is_judged_before_it_is_learned(by_example: bool) -> None:
     worker = LonelyWorker([make_shard()], by_example=by_example)
     whole = prepared(records(0, 50), records(50, 90))
-    assert [worker.learn(one) for one in whole] == [50, 40]
+    assert [worker.learn(batch) for batch in whole] == [50, 40]
     assert worker.ledger.examples == 90
     total = worker.ledger.metrics.totals()
     assert total.examples == 90
     assert total.log_loss is not None
-    labels = np.concatenate([one.batch.labels for one in whole if one.batch.labels is not None])
+    labels = np.concatenate(
+        [batch.batch.labels for batch in whole if batch.batch.labels is not None]
+    )
     assert total.positives == labels.sum()
 
 
@@ -64,7 +66,7 @@ def test_a_repeat_is_not_counted_again(by_example: bool) -> None:
 def test_records_that_a_restored_shard_gets_in_other_batches_are_counted_once(by_example) -> None:
     shards, seen = [make_shard()], []
     worker = LonelyWorker(
-        shards, by_example=by_example, on_batch=lambda one, *_: seen.extend(one.places.tolist())
+        shards, by_example=by_example, on_batch=lambda batch, *_: seen.extend(batch.places.tolist())
     )
     assert worker.learn(*prepared(records(0, 50))) == 50
     shards[0] = make_shard()
@@ -109,9 +111,9 @@ def test_a_batch_that_is_not_finite_is_counted_and_reported(
 
 def test_examples_with_the_time_of_another_are_counted_once() -> None:
     worker = LonelyWorker([make_shard()])
-    [one] = prepared(records(0, 50))
+    [batch] = prepared(records(0, 50))
     for _ in range(2):
-        worker.learn(replace(one, retimed=3))
+        worker.learn(replace(batch, retimed=3))
     assert worker.ledger.counters.retimed == worker.state.counters.retimed == 3
 
 
@@ -119,11 +121,11 @@ def test_a_number_that_spoils_a_batch_costs_its_record() -> None:
     worker = LonelyWorker(
         [make_shard()], metrics=MetricsSpec(group_by=("user",), window_s=60.0, frozen_s=None)
     )
-    [one] = prepared(records(0, 50))
-    dense = one.batch.dense.copy()
+    [batch] = prepared(records(0, 50))
+    dense = batch.batch.dense.copy()
     dense[[3, 30]] = 1e20
     for learned in (48, 0):
-        assert worker.learn(replace(one, batch=replace(one.batch, dense=dense))) == learned
+        assert worker.learn(replace(batch, batch=replace(batch.batch, dense=dense))) == learned
     ledger = worker.ledger
     assert ledger.examples == ledger.metrics.totals().examples == 48
     assert (ledger.quarantine.records, ledger.counters.batches_dropped) == (2, 0)
@@ -176,10 +178,12 @@ def test_a_column_to_group_by_that_is_not_there_is_found_before_anything_is_lear
 
 def test_an_observer_sees_what_was_learned_and_the_predictions_before() -> None:
     seen: list[tuple[MicroBatch, Batch, F32]] = []
-    worker = LonelyWorker([make_shard()], by_example=True, on_batch=lambda *one: seen.append(one))
+    worker = LonelyWorker(
+        [make_shard()], by_example=True, on_batch=lambda *batch: seen.append(batch)
+    )
     good, bad = prepared(records(0, 9), records(9, 12))
-    for one in (good, good, spoilt(bad)):
-        worker.learn(one)
+    for batch in (good, good, spoilt(bad)):
+        worker.learn(batch)
     assert len(seen) == 1
     assert seen[0][0] is good.records
     assert seen[0][1] is good.batch
@@ -203,10 +207,10 @@ def test_late_is_what_comes_long_after_a_later_event(
     whole = replace(records(0, len(times)), event_ts_us=np.array(times))
     for begin in range(0, len(times), batch):
         rest = whole.split_at(begin)[1]
-        [one] = prepared(rest.split_at(min(begin + batch, len(times)))[0])
-        half = np.full(one.batch.size, 0.5, np.float32)
+        [item] = prepared(rest.split_at(min(begin + batch, len(times)))[0])
+        half = np.full(item.batch.size, 0.5, np.float32)
         for _ in range(2):  # a repeat counts for nothing
-            ledger.account(one, BatchResult(half))
+            ledger.account(item, BatchResult(half))
     clocks = [max(times[: i + 1]) for i in range(len(times))]
     assert ledger.counters.late == sum(
         clock - time > lateness for clock, time in zip(clocks, times, strict=True)
@@ -230,9 +234,9 @@ def test_metrics_are_the_same_however_often_they_are_looked_at() -> None:
         Ledger(ProgressiveMetrics(MetricsSpec(window_s=7.0, frozen_s=None)), Quarantine())
         for _ in range(2)
     )
-    for number, one in enumerate(prepared(*(records(at, at + 8) for at in range(0, 80, 8)))):
+    for number, batch in enumerate(prepared(*(records(at, at + 8) for at in range(0, 80, 8)))):
         learned = BatchResult(np.full(8, 0.05 * (1 + number), np.float32))
         for ledger in (seldom, often):
-            ledger.account(one, learned)
+            ledger.account(batch, learned)
         assert often.metrics.totals().examples == 8 * (number + 1)
     assert seldom.metrics.to_dict() == often.metrics.to_dict()

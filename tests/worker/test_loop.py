@@ -106,7 +106,7 @@ def assert_even(shards: Shards, command: Command) -> None:
     assert not shards.wait_for_pushes(1, timeout_s=0.02)
     assert [dict(process.shard.positions()) for process in shards.processes] == before
     names = {name for positions in before for name in positions}
-    assert all(len({each.get(name, 0) for each in before}) == 1 for name in names)
+    assert all(len({state.get(name, 0) for state in before}) == 1 for name in names)
 
 
 def resend(process: Process, rng: np.random.Generator) -> None:

@@ -332,7 +332,8 @@ def test_one_that_learns_says_so_though_a_checkpoint_was_asked_for_as_it_began()
     shards.connect = command.ask  # type: ignore[method-assign]
     command.assign({0: "a"})
     shards.at_push(
-        5, lambda: command.wait(lambda one: one.phase == "learning" and not one.suspects, 0)
+        5,
+        lambda: command.wait(lambda report: report.phase == "learning" and not report.suspects, 0),
     )
     with working(command, worker(0, command, ONE_ID, opened(SOURCE, ONE_ID, BATCH))):
         command.wait_for_phase("finished", 0)

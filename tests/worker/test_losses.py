@@ -74,11 +74,11 @@ def predicted(loss: str, grain: str, whole: MicroBatch) -> F64:
         FEATURES, LabelSpec("label", loss=LOSSES[loss]), EventTimeSpec("ts", "us")
     )
     sums = np.zeros((2, 3))
-    for one in prepare([whole], examples, ManualClock(0), lambda _: BATCH):
-        found = learn(learner, one, layout).probabilities
+    for batch in prepare([whole], examples, ManualClock(0), lambda _: BATCH):
+        found = learn(learner, batch, layout).probabilities
         assert found is not None
-        if one.records.begin > whole.end // 2:
-            items = one.records.columns.column("item").to_numpy()
+        if batch.records.begin > whole.end // 2:
+            items = batch.records.columns.column("item").to_numpy()
             sums[0] += np.bincount(items, found, 3)
             sums[1] += np.bincount(items, minlength=3)
     means: F64 = sums[0] / sums[1]

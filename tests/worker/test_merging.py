@@ -127,7 +127,7 @@ def test_metrics_that_are_none_cannot_be_added_up() -> None:
 def test_passes_are_those_of_the_latest_assignment() -> None:
     ended = PassProgress(60_000, "a", 3, 60_000, 6_000, generation=2)
     latest = PassProgress(31_000, "a", 3, 30_000, 3_000, made=1.3, generation=3)
-    states = [replace(state_of(0), passes=one) for one in (ended, latest)]
+    states = [replace(state_of(0), passes=passes) for passes in (ended, latest)]
     for state in (merge_states(states), merge_states(states[::-1])):
         assert state.passes == latest
         assert WorkerState.decode(state.encode()).passes == latest._replace(generation=0)

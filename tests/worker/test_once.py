@@ -124,8 +124,8 @@ def learn(
 def counted(shards: Sequence[Shard]) -> dict[int, float]:
     """How often each event was learned from."""
     rows = [shard.table(TABLE).export() for shard in shards]
-    fids = np.concatenate([each.fids for each in rows]) & np.uint64((1 << 48) - 1)
-    weights = np.concatenate([each.weights[:, 0] for each in rows])
+    fids = np.concatenate([delta.fids for delta in rows]) & np.uint64((1 << 48) - 1)
+    weights = np.concatenate([delta.weights[:, 0] for delta in rows])
     return dict(zip(fids.tolist(), weights.tolist(), strict=True))
 
 
@@ -178,8 +178,8 @@ def test_an_event_that_comes_again_is_learned_once_whoever_dies_or_falls_back(
             staleness=life.staleness,
         )  # fmt: skip
         held = [
-            new_shard(each, bases[each] if each in life.younger else saved(held[each]))
-            for each in range(shards)
+            new_shard(number, bases[number] if number in life.younger else saved(held[number]))
+            for number in range(shards)
         ]
     learn(held, source, 7, examples=examples, generation=len(schedule), passes=passes)
     assert counted(held) == {

@@ -105,18 +105,18 @@ def test_one_batch_at_a_time_it_is_the_batch_learner_bit_for_bit(kind: str, numb
         for name, s in shape.dense_shapes().items()
     )
     specs = spread([ShardSpec("m", (table,), dense)], number)
-    one, two = [Shard(spec) for spec in specs], [Shard(spec) for spec in specs]
+    plain_shards, two = [Shard(spec) for spec in specs], [Shard(spec) for spec in specs]
     batches = stream(12)
-    plain = batch_learner(make(), one, generation=3)
+    plain = batch_learner(make(), plain_shards, generation=3)
     with PipelinedLearner(
         make(), RoutingClient(two), staleness=2, generation=3, stages=Stages(SystemClock())
     ) as pipelined:
-        for each in batches:
-            expected, learned = learn(plain, each), learn(pipelined, each)
+        for batch in batches:
+            expected, learned = learn(plain, batch), learn(pipelined, batch)
             assert expected.probabilities is not None
             assert learned.probabilities is not None
             assert learned.probabilities.tobytes() == expected.probabilities.tobytes()
-    assert [shard.digest() for shard in two] == [shard.digest() for shard in one]
+    assert [shard.digest() for shard in two] == [shard.digest() for shard in plain_shards]
 
 
 class Watching(RoutingClient):
@@ -171,8 +171,8 @@ def test_rows_are_never_staler_than_allowed(staleness: int, number: int) -> None
     assert client.most_in_flight <= staleness + 1
     reference = [Shard(spec) for spec in counting_specs(number)]
     plain = batch_learner(Counting(FEATURES.layout), reference)
-    for one in batches:
-        learn(plain, one)
+    for batch in batches:
+        learn(plain, batch)
     # Counting sees nothing of the rows, so that nothing depends on how old they are.
     assert [p.shard.digest() for p in shards.processes] == [s.digest() for s in reference]
     shards.close()
@@ -279,7 +279,7 @@ def test_what_is_not_finite_drops_the_same_batches_and_no_others(
     batches = stream(16)
     reference = [Shard(spec) for spec in counting_specs(number)]
     plain = batch_learner(Sometimes(FEATURES.layout), reference)
-    expected = [learn(plain, one).dropped for one in batches]
+    expected = [learn(plain, batch).dropped for batch in batches]
     assert len(set(expected)) == 3
     outcomes = run(learner_of(Sometimes(FEATURES.layout), Watching(shards), staleness), batches)
     assert [outcome.learned.dropped for outcome in outcomes] == expected
@@ -320,7 +320,9 @@ def test_whatever_fails_is_raised_and_what_was_acknowledged_is_known(
     settled, doubtful = learner.close()
     assert learner.sweep(TIMEOUT_S)
     known += settled
-    assert [one.prepared for one in [*known, *doubtful]] == total[: len(known) + len(doubtful)]
+    assert [outcome.prepared for outcome in [*known, *doubtful]] == total[
+        : len(known) + len(doubtful)
+    ]
     assert len(doubtful) <= staleness + 1
     reached = [process.shard.positions().get("p", 0) for process in shards.processes]
     assert all(20 * len(known) <= at <= 20 * (len(known) + len(doubtful)) for at in reached)

@@ -24,7 +24,7 @@ def test_a_rate_equals_a_sum_over_its_window() -> None:
         now_s = step * 0.37
         rate.add(step, now_s)
         added.append((now_s, step))
-        window = [one for one in added if now_s - one[0] <= 5.0]
+        window = [entry for entry in added if now_s - entry[0] <= 5.0]
         if len(window) > 1:
             expected = sum(n for _, n in window[1:]) / (now_s - window[0][0])
             assert rate.per_s == pytest.approx(expected)

@@ -103,8 +103,8 @@ def test_two_workers_that_restart_count_each_item_and_click_once(tmp_path, keys)
     }
     examples = joined(tmp_path, log_of(request[:, None] + np.arange(3), clicks, **logged))
     parts = {f"p{n}": where(examples, partitions_of(examples, 2, "") == n) for n in range(2)}
-    saved = merge_states([state_after(plan, *one, 0, 700) for one in parts.items()])
-    later = [state_after(plan, *one, 400, 10**6, saved) for one in parts.items()]
+    saved = merge_states([state_after(plan, *part, 0, 700) for part in parts.items()])
+    later = [state_after(plan, *part, 400, 10**6, saved) for part in parts.items()]
     found = metrics_of(merge_states([saved, *later]), plan.train.metrics).earnings.reach.metrics()
     assert found == {
         "loop_catalog_items": 2_006,
@@ -144,7 +144,7 @@ def test_a_large_catalog_is_sampled_and_the_state_stays_small():
 
 @pytest.mark.parametrize("columns", [{}, {SOURCE: 7}, {CATALOG: np.nan, SOURCE: "a", WAIT: 1.0}])
 def test_a_loop_without_catalog_sizes_keeps_its_metrics_and_state(columns):
-    plain, other = (earnings_of(log_of(slates(7, 0.5), 1, **one)) for one in ({}, columns))
+    plain, other = (earnings_of(log_of(slates(7, 0.5), 1, **extra)) for extra in ({}, columns))
     assert (other.metrics(), other.to_dict()) == (plain.metrics(), plain.to_dict())
     assert [*other.to_dict()["earnings"]] == ["label", "catalog", "periods"]
     assert "loop_coverage" not in other.metrics()
@@ -176,20 +176,22 @@ def test_every_display_shows_the_metrics():
         (status_panel(job.status), "own items 3 2 0.6667"),
         (outcome_table(found), "clicks from own items │ 2 of 3 impressions"),
     ):
-        text = " ".join("".join(one.text for one in Console(width=200).render(shown)).split())
+        text = " ".join(
+            "".join(segment.text for segment in Console(width=200).render(shown)).split()
+        )
         for part in ("75.0% of 8 items shown", "30.00 s median; p90 1 min 40 s", row):
             assert part in text
     samples = {
-        (one.name.removeprefix("trilith_loop_"), *one.labels.values()): one.value
+        (sample.name.removeprefix("trilith_loop_"), *sample.labels.values()): sample.value
         for family in JobMetrics(lambda: job).collect()
-        for one in family.samples
+        for sample in family.samples
     }
     assert (samples["coverage",], samples["catalog_items",]) == (0.75, 8)
     assert samples["new_item_wait_seconds", "0.5"] == 30
     assert samples["source_impressions_total", "own_items"] == 3
     assert samples["source_clicks_total", "trial"] == 1
     page = run_page(Run("shop", metrics, progress, (), ""), found)
-    assert ("Catalog coverage", "75.0%") in [(one.name, one.value) for one in page.tiles]
+    assert ("Catalog coverage", "75.0%") in [(tile.name, tile.value) for tile in page.tiles]
     assert page.tables[0].rows == (("trial", "5", "1", "0.2000"), ("own items", "3", "2", "0.6667"))
 
 

@@ -140,8 +140,8 @@ def test_every_record_is_learned_once_whoever_dies_or_falls_back(
         bases = [saved(shard) for shard in held]
         live(life, number, held, source, examples, skips, passes)
         held = [
-            new_shard(each, bases[each] if each in life.younger else saved(held[each]))
-            for each in range(shards)
+            new_shard(number, bases[number] if number in life.younger else saved(held[number]))
+            for number in range(shards)
         ]
     live(Life(7, -1, 0, frozenset()), len(schedule), held, source, examples, skips, passes)
 
@@ -153,8 +153,8 @@ def test_every_record_is_learned_once_whoever_dies_or_falls_back(
         if offset not in bad and offset not in out.get(name, set())
     }
     rows = [shard.table(TABLE).export() for shard in held]
-    fids = np.concatenate([each.fids for each in rows]).tolist()
-    weights = np.concatenate([each.weights[:, 0] for each in rows]).tolist()
+    fids = np.concatenate([delta.fids for delta in rows]).tolist()
+    weights = np.concatenate([delta.weights[:, 0] for delta in rows]).tolist()
     assert dict(zip(fids, weights, strict=True)) == expected
     names = [name + (f"#{again}" if again else "") for again in range(passes) for name in SIZES]
     for shard in held:
@@ -194,11 +194,11 @@ def test_a_batch_that_is_ruled_out_whole_moves_the_position_and_nothing_else(kin
     )
     stream = [records(0, 20), records(20, 40), records(40, 60)]
     learned = []
-    for one in prepare(drop_skipped(stream, {"p": ((20, 40),)}), EXAMPLES, ManualClock()):
+    for batch in prepare(drop_skipped(stream, {"p": ((20, 40),)}), EXAMPLES, ManualClock()):
         before = shard.export(0)
-        learned.append(worker.learn(one))
+        learned.append(worker.learn(batch))
         end = 20 * len(learned)
-        assert one.batch.spans == (Span("p", end - 20, end),)
+        assert batch.batch.spans == (Span("p", end - 20, end),)
         after = shard.export(0)
         if learned[-1] == 0:
             for name, dense in after.dense.items():

@@ -16,7 +16,7 @@ def seen(*batches, most=100):
 
 
 def popular(items, *excluded):
-    return items.popular(items.fids(), [np.array(one, np.uint64) for one in excluded]).tolist()
+    return items.popular(items.fids(), [np.array(ids, np.uint64) for ids in excluded]).tolist()
 
 
 def test_the_baseline_counts_positives_and_skips_excluded_items():

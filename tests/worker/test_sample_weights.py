@@ -44,10 +44,10 @@ def repeated(weights: F32) -> Prepared:
 
 
 def step(kind: str, log: Prepared) -> TrainingStep:
-    one, shard = ready(log), make_shard(kind)
+    batch, shard = ready(log), make_shard(kind)
     client = RoutingClient([shard])
-    pulled = client.begin_pull({TABLE: one.lookups[TABLE].fids}, dense=True).result()
-    return step_of(make_model(kind), one.prepared.batch, one.lookups, pulled.rows, pulled.dense)
+    pulled = client.begin_pull({TABLE: batch.lookups[TABLE].fids}, dense=True).result()
+    return step_of(make_model(kind), batch.prepared.batch, batch.lookups, pulled.rows, pulled.dense)
 
 
 @pytest.mark.parametrize("kind", ["logistic", "fm"])
@@ -99,7 +99,7 @@ def test_by_example_a_weight_is_about_as_many_steps() -> None:
     found, expected = state("example", weighed(WEIGHTS)), state("example", repeated(WEIGHTS))
     plain = state("example", LOG)
     fids = [fid for fid in expected if fid >= 0]
-    learned = [np.array([each[fid][0] for fid in fids]) for each in (found, expected, plain)]
+    learned = [np.array([rows[fid][0] for fid in fids]) for rows in (found, expected, plain)]
     likeness = np.corrcoef(learned)[1]
     assert likeness[0] > 0.95
     assert likeness[0] > likeness[2], "nearer than without weights"

@@ -131,7 +131,7 @@ def test_the_logged_score_is_for_the_first_label(tmp_path):
     labels = [{"name": name, "column": name} for name in ("click", "buy")]
     plan = plan_of(tmp_path, label=None, labels=labels, model={"kind": "deepfm"})
     metrics = metrics_of(plan, records_of(score=[0.1, 0.9, 0.1, 0.9]))
-    losses = [one.totals().log_loss for one in metrics_by_label(metrics).values()]
+    losses = [head.totals().log_loss for head in metrics_by_label(metrics).values()]
     assert losses == pytest.approx([np.log(10), np.log(2)])
     assert "The metrics of buy" in describe_served(metrics)
 

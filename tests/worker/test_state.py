@@ -83,8 +83,8 @@ def run(worker: LonelyWorker, begin: int, batch: int, batches: int) -> None:
     )
     stream = drop_skipped(reader.read(["p"], [{"p": begin}], place=begin), SKIPS)
     ahead = [
-        spoilt(one) if (one.records.places % 29 == 0).any() else one
-        for one in prepare(stream, EXAMPLES, ManualClock())
+        spoilt(batch) if (batch.records.places % 29 == 0).any() else batch
+        for batch in prepare(stream, EXAMPLES, ManualClock())
     ]
     worker.learn(*ahead[:batches])
 
@@ -177,8 +177,8 @@ def test_the_bytes_hold_everything() -> None:
 
 def test_a_state_of_an_older_version_lacks_the_event_clock() -> None:
     old = {
-        name: each
-        for name, each in fields(guard=None).items()
+        name: value
+        for name, value in fields(guard=None).items()
         if name not in ("late", "event_ts_us", "retimed")
     }
     counters = replace(full().counters, late=0, retimed=0)

@@ -41,7 +41,7 @@ def test_a_young_model_predicts_the_true_click_rate(kind, keep):
 def test_no_prediction_of_the_first_batch_depends_on_its_own_or_a_later_label():
     layout = FeatureLayout((), (), ())
     model = pipeline_of(build_model("logistic", layout, {}), layout, None)
-    dense = {name: np.zeros(one.shape, np.float32) for name, one in model.dense_shapes().items()}
+    dense = {name: np.zeros(spec.shape, np.float32) for name, spec in model.dense_shapes().items()}
     sampling = NegativeSampling(0.1, "weight")
     labels = np.array([0, 1, 0, 1], np.float32)
     batch = Batch(4, {}, np.zeros((4, 0), np.float32), np.zeros(4, np.int64), labels)

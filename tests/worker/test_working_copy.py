@@ -58,8 +58,8 @@ class Setup:
             build_model(kind, LAYOUT, model or OPTIONS[kind]), LAYOUT, None, LOSSES[loss]
         )
         dense = [
-            DenseSpec(name, one.shape, one.optimizer or AdaGrad(), one.init_scale)
-            for name, one in self.model.dense_shapes().items()
+            DenseSpec(name, spec.shape, spec.optimizer or AdaGrad(), spec.init_scale)
+            for name, spec in self.model.dense_shapes().items()
         ]
         dense.append(DenseSpec(GAINS, (4, 2), Sgd()))
         start = Initializer("normal", 0.05, leading_zeros=1)
@@ -73,10 +73,10 @@ class Setup:
         learner = example_learner(
             self.model, LAYOUT, self.client, 0, stages, compensation, self.specs
         )
-        return [learn(learner, one) for one in stream]
+        return [learn(learner, batch) for batch in stream]
 
     def predictions(self, *arguments):
-        return np.concatenate([one.probabilities for one in self.train(*arguments)])
+        return np.concatenate([result.probabilities for result in self.train(*arguments)])
 
     def digests(self):
         return [shard.digest() for shard in self.shards]
@@ -87,13 +87,13 @@ class Setup:
             rows = shard.table(TABLE).export()
             values = np.column_stack([rows.weights, rows.state, rows.last_seen_s])
             found |= zip(rows.fids.tolist(), values.tolist(), strict=True)
-            for name, one in shard.export(0).dense.items():
-                found[name] = one.weights.tobytes(), one.state.tobytes()
+            for name, delta in shard.export(0).dense.items():
+                found[name] = delta.weights.tobytes(), delta.state.tobytes()
         return found
 
 
-def labelled(one, labels):
-    return replace(one, batch=replace(one.batch, labels=labels.astype(np.float32)))
+def labelled(batch, labels):
+    return replace(batch, batch=replace(batch.batch, labels=labels.astype(np.float32)))
 
 
 @pytest.mark.parametrize(("shards", "far"), [(2, False), (4, False), (2, True), (4, True)])
@@ -108,9 +108,9 @@ def labelled(one, labels):
     ],
 )
 def test_several_shards_train_the_model_of_one_shard(shards, far, options):
-    one, several = Setup(1, **options), Setup(shards, far=far, **options)
-    np.testing.assert_array_equal(several.predictions(), one.predictions())
-    assert several.parameters() == one.parameters()
+    single, several = Setup(1, **options), Setup(shards, far=far, **options)
+    np.testing.assert_array_equal(several.predictions(), single.predictions())
+    assert several.parameters() == single.parameters()
 
 
 @pytest.mark.parametrize("model", [OPTIONS["deepfm"], {"dim": 4, "hidden": (1024, 1024)}])
@@ -226,7 +226,7 @@ def test_places_lead_from_unique_ids_to_the_ids_of_examples(fields):
 
 
 def test_the_variance_of_labels_may_exceed_the_limit_of_gradients():
-    stream = [labelled(one, one.batch.labels * 1e10) for one in STREAM]
+    stream = [labelled(batch, batch.batch.labels * 1e10) for batch in STREAM]
     one, two = (Setup(n, loss="squared", far=n > 1).predictions(stream) for n in (1, 2))
     np.testing.assert_array_equal(two, one)
 
@@ -246,7 +246,7 @@ def test_a_remote_shard_trains_the_model_of_a_local_shard():
 def test_a_replay_changes_only_the_shard_that_lost_its_updates():
     setup = Setup(2)
     setup.train()
-    assert all(one.probabilities is None for one in setup.train())
+    assert all(result.probabilities is None for result in setup.train())
     kept, lost, empty = *setup.shards, Shard(setup.specs[1])
     digest, setup.client = kept.digest(), RoutingClient([kept, empty])
     setup.train()
@@ -315,10 +315,10 @@ class LateClient(RoutingClient):
 
 @pytest.mark.parametrize("loss", ["logistic", "squared", "poisson", "weighted_logistic"])
 def test_eight_workers_do_not_overshoot(loss):
-    [one], rng = prepared(records(0, 256)), np.random.default_rng(1)
-    rates = np.where(one.batch.columns["user"].fids % np.uint64(2), 0.8, 0.2)
+    [batch], rng = prepared(records(0, 256)), np.random.default_rng(1)
+    rates = np.where(batch.batch.columns["user"].fids % np.uint64(2), 0.8, 0.2)
     stream = [
-        labelled(replace(one, batch=replace(one.batch, spans=(Span("p", at, at + 1),))), labels)
+        labelled(replace(batch, batch=replace(batch.batch, spans=(Span("p", at, at + 1),))), labels)
         for at, labels in enumerate(rng.random((80, 256)) < rates)
     ]
     setup = Setup(2, loss=loss)

@@ -179,7 +179,7 @@ class Fitted:
         fitted.single_calls += 1
         if fitted.single_calls.bit_count() == 1:  # these checks are too slow for every record
             fitted.check_metrics()
-            floats = {name: [one] for name, one in record.items() if isinstance(one, float)}
+            floats = {name: [value] for name, value in record.items() if isinstance(value, float)}
             for note in rounded_ids(fitted.engine.spec.examples.features, pa.table(floats)):
                 warn(note)
         if not fitted.single_calls % _MEMORY_CHECK_CALLS:
@@ -204,8 +204,8 @@ class Fitted:
             fitted = Fitted.new(data, self._given, folder, self.varies)
             fitted.guesses.revisions = self.guesses.revisions
             fitted.engine.stored = self.engine.stored
-            for one in trained:
-                fitted.single.learn(one)
+            for earlier in trained:
+                fitted.single.learn(earlier)
         fitted.guesses.names |= {*data.frame.names}
         return fitted
 

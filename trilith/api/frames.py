@@ -67,7 +67,7 @@ class Frame:
         if getattr(values, "shape", ())[1:] == (1,) and is_table(values):
             [(_, values)] = _columns(values)
         origin = str(getattr(values, "name", name))
-        self.names = [one for one in self.names if one != origin]
+        self.names = [name for name in self.names if name != origin]
         if _length(name, values) != self.rows:
             raise RecordsError(f"y has {len(values):,} values, but the data has {self.rows:,} rows")
         self._columns[name], self._counts[name] = values, 1
@@ -127,7 +127,7 @@ def _as_arrow(name: str, column: Any) -> Any:
         from trilith.ingest.events_service.python_records import values_column
 
         values = column.to_pylist() if hasattr(column, "to_pylist") else column
-        return values_column(name, [plain_value(one) for one in values])
+        return values_column(name, [plain_value(value) for value in values])
     return found
 
 

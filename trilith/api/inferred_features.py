@@ -62,7 +62,9 @@ def with_kinds(
     target = None if labels is None or lists else numbers_of(labels).values
     if target is not None and np.isnan(target).all():  # words, such as yes and no
         target = binary_labels(labels)[0]
-    others: list[Keys] = [{**one, "name": None, "column": None} for one in entries if len(one) > 1]
+    others: list[Keys] = [
+        {**entry, "name": None, "column": None} for entry in entries if len(entry) > 1
+    ]
     named = {*_strings_in([others, keys | dict.fromkeys(_ANY_KIND)])}
     counted = as_section(keys.get("statistics"), "kind").get("of") or ()  # these must be IDs
     found, notes, blanks = [], dict[str, list[str]](), set[str]()
@@ -97,7 +99,7 @@ def with_kinds(
         warn(f"{', '.join(notes[note])}: {note}; to choose, list the kinds in `features`")
     if not found:
         raise SpecError("the data has no column to use as a feature; add one, or pass `features`")
-    if any("kind" not in one for one in entries) and (intercept := intercept_for(found)):
+    if any("kind" not in entry for entry in entries) and (intercept := intercept_for(found)):
         found.append(intercept)
     if undecided := undecided_columns(keys, found):
         from trilith.tools.init.exploration import describes
@@ -132,8 +134,8 @@ class Guesses:
     """Checks inferred features against later data. `given` and `keys` are the keys before and after inference."""
 
     def __init__(self, given: Keys, keys: Keys) -> None:
-        kinds = {one["name"]: one["kind"] for one in keys["features"]}
-        stated = {one["name"] for one in given.get("features", ()) if "kind" in one}
+        kinds = {feature["name"]: feature["kind"] for feature in keys["features"]}
+        stated = {feature["name"] for feature in given.get("features", ()) if "kind" in feature}
         self.ids = {name for name in kinds if kinds[name] == "categorical"} - stated
         self._takes_all, self._used = "features" not in given, {*_used_columns(keys), *kinds}
         # The columns that the inference has seen, and how often it was repeated.
@@ -165,8 +167,8 @@ def _strings_in(setting: Any) -> Iterator[str]:
     if isinstance(setting, str):
         yield setting
     elif isinstance(setting, dict | list):
-        for one in setting.values() if isinstance(setting, dict) else setting:
-            yield from _strings_in(one)
+        for item in setting.values() if isinstance(setting, dict) else setting:
+            yield from _strings_in(item)
 
 
 def _why_unused(name: str, column: Any, is_needed: bool) -> str | None:
@@ -187,7 +189,9 @@ def _kind(name: str, column: Any, target: Any, are_texts: bool, is_fixed: bool) 
     if is_decided or ((profile := Profile(name, column)).is_id and typed["kind"] != "numeric"):
         return typed, ""
     feature = infer_feature(profile, target)
-    guess = {key: one for key, one in feature.entry.items() if key in ("kind", "size", "separator")}
+    guess = {
+        key: value for key, value in feature.entry.items() if key in ("kind", "size", "separator")
+    }
     if guess["kind"] == "numeric" and pt.is_string(profile.column.type):
         numbers = numbers_of(column)
         # A bad cell explains why a table stores numbers as strings.

@@ -40,7 +40,7 @@ def job_plan(data: Any, keys: Keys, folder: Path) -> Plan:
         isinstance(data, str | os.PathLike)
         and Path(data).suffix == Path(own.get("path", "")).suffix
     )
-    keys = {**keys, "source": {key: one for key, one in own.items() if is_same or key in kept}}
+    keys = {**keys, "source": {key: value for key, value in own.items() if is_same or key in kept}}
     opened, job = input_data(data, keys, folder), job_of(with_tables_as_source(keys), folder, "job")
     plan = opened.plan(job)
     if not isinstance(opened, TableData):

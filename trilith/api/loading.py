@@ -64,6 +64,6 @@ def model_of_copy(definition: Definition, copy: EngineCopy) -> Model:
 def _as_given(definition: Keys) -> Keys:
     """Return a definition's keys without the format and path of its source, which each call brings."""
     source = {
-        key: one for key, one in definition["source"].items() if key not in ("format", "path")
+        key: value for key, value in definition["source"].items() if key not in ("format", "path")
     }
     return {**definition, "source": source}

@@ -213,15 +213,15 @@ class Model:
         if not isinstance(candidates, list | tuple):
             frame = Frame(candidates)
             candidates = frame.table(frame.names).to_pylist()
-        shared, each = _record({} if context is None else context), [*map(_record, candidates)]
-        if not each:
+        shared, records = _record({} if context is None else context), [*map(_record, candidates)]
+        if not records:
             raise RecordsError("there are no candidates to choose from; pass at least one")
-        fitted = self._fitted or self._untrained_for([shared | one for one in each])
+        fitted = self._fitted or self._untrained_for([shared | record for record in records])
         fitted.flushed()
-        fitted.observe(shared, each)
+        fitted.observe(shared, records)
         seed = uuid.uuid4().hex if request_id in (None, "") else str(request_id)
         with one_blas_thread():
-            return fitted.chooser.choose(shared, each, places, explore, seed)
+            return fitted.chooser.choose(shared, records, places, explore, seed)
 
     @_locked
     def recommend(
@@ -356,7 +356,7 @@ class Model:
         """Return an Arrow table with a feature's original values (`id`), linear `weight` and `embedding`."""
         engine = self._engine("embeddings")
         require_keys(self._keys, "Model.embeddings")
-        known = {one.name: one for one in engine.spec.examples.features.with_fids}
+        known = {feature.name: feature for feature in engine.spec.examples.features.with_fids}
         if feature not in known:
             raise SpecError(
                 f"there is no feature {feature} with embeddings{did_you_mean(feature, known)}; there "
@@ -406,8 +406,8 @@ class Model:
         if fitted is None:
             return f"<trilith.Model {kind}, not trained>"
         ledger = fitted.flushed().ledger
-        features = (one for one in self._keys["features"] if one["name"] != INTERCEPT)
-        kinds = ", ".join(f"{one['name']} ({one['kind']})" for one in features)
+        features = (feature for feature in self._keys["features"] if feature["name"] != INTERCEPT)
+        kinds = ", ".join(f"{feature['name']} ({feature['kind']})" for feature in features)
         verdict = verdict_on(ledger.metrics).text
         return f"<trilith.Model {kind} on {kinds}; {ledger.examples:,} examples. {verdict}>"
 
@@ -495,7 +495,7 @@ class Model:
 
     def _untrained_for(self, records: list[dict[str, Any]]) -> Fitted:
         """Return a cached untrained model. Its feature kinds do not bind the first training."""
-        types = {name: type(value) for one in records for name, value in one.items()}
+        types = {name: type(value) for record in records for name, value in record.items()}
         if self._untrained is None or self._untrained[0] != types:
             self._untrained = types, self._new_for(records)
         return self._untrained[1]

@@ -34,11 +34,11 @@ IN_ORDER = {"records_per_s": 1}
 def plain_keys(value: Any) -> Any:
     """Return a setting with only the types of JSON. A function or class becomes MODULE:NAME."""
     if isinstance(value, Mapping):
-        return {str(key): plain_keys(one) for key, one in value.items()}
+        return {str(key): plain_keys(item) for key, item in value.items()}
     if isinstance(value, np.generic):
         return plain_keys(value.item())
     if isinstance(value, list | tuple | range | KeysView) or hasattr(value, "__array__"):
-        return [plain_keys(one) for one in value]
+        return [plain_keys(item) for item in value]
     if isinstance(value, os.PathLike):
         return os.fspath(value)
     if isinstance(value, timedelta):
@@ -78,7 +78,7 @@ def keys_of(kind: Any, label: Any, time: Any, features: Any, others: Keys) -> Ke
         keys["event_time"] = as_section(time, "column")
     if label is not None:
         keys["labels" if isinstance(label, list) else "label"] = (
-            [as_section(one, "column") for one in label]
+            [as_section(entry, "column") for entry in label]
             if isinstance(label, list)
             else as_section(label, "column")
         )
@@ -92,7 +92,7 @@ def keys_of(kind: Any, label: Any, time: Any, features: Any, others: Keys) -> Ke
     schema = job_schema()
     homes: dict[str, str | None] = {
         **dict.fromkeys(schema["$defs"]["TrainSection"]["properties"], "train"),
-        **{one.name: "model" for one in fields(options) if one.metadata},
+        **{field.name: "model" for field in fields(options) if field.metadata},
         **dict.fromkeys(_LABEL_KEYS, "label"),
         **dict.fromkeys(schema["properties"]),
     }
@@ -115,7 +115,9 @@ def keys_of(kind: Any, label: Any, time: Any, features: Any, others: Keys) -> Ke
         return _with_recommender_defaults(keys, context)
     if ((keys.get("serve") or {}).get("recommend") or {}).get("selection") is not None:
         keys.setdefault("event_time", dict(IN_ORDER))
-    if keys.get("bandit") and any(one.get("attribute_of") for one in keys.get("features", ())):
+    if keys.get("bandit") and any(
+        feature.get("attribute_of") for feature in keys.get("features", ())
+    ):
         keys.setdefault("event_time", dict(IN_ORDER))
     explode, negatives = keys.get("explode") or {}, keys.get("negatives") or {}
     is_made = negatives.get("draw") or {"positive_in", "positive_at", "label_after"} & {*explode}
@@ -138,20 +140,20 @@ def _with_recommender_defaults(keys: Keys, context: list[Keys]) -> Keys:
     entries = keys.get("features", [])
     roles = ["user", "item", *(["guest"] if model.get("guest") else [])]
     ids = list(dict.fromkeys(str(model[role]) for role in roles))
-    listed = [one.get("name") for one in entries]
+    listed = [entry.get("name") for entry in entries]
     defaults = [{"kind": "categorical"}, {"attribute_of": model["item"]}]
     features = [
-        {"name": one.get("name"), **defaults[one.get("name") not in ids], **one}
-        for one in (*({"name": name} for name in ids if name not in listed), *entries)
+        {"name": entry.get("name"), **defaults[entry.get("name") not in ids], **entry}
+        for entry in (*({"name": name} for name in ids if name not in listed), *entries)
     ]
-    features += [{"kind": "categorical", **one} for one in context]
+    features += [{"kind": "categorical", **entry} for entry in context]
     time = keys.get("event_time", IN_ORDER)
     return {**keys, "model": model, "features": features, "event_time": dict(time)}
 
 
 def check_keys(keys: Keys, folder: Path) -> None:
     """Validate the keys that do not depend on the data. Raises JobFileError."""
-    entries = [one for one in keys.get("features", ()) if "kind" in one]
+    entries = [feature for feature in keys.get("features", ()) if "kind" in feature]
     features = entries or [{"name": "item", "kind": "categorical"}]
     # A bandit refers to features, so it is checked once all of them are known.
     unknown = {} if entries == keys.get("features") else {"bandit": None}
@@ -182,6 +184,6 @@ def as_section(value: Any, key: str) -> Keys:
 
 def _entries(features: Any) -> list[Keys]:
     if isinstance(features, dict):
-        return [{"name": name, **as_section(one, "kind")} for name, one in features.items()]
+        return [{"name": name, **as_section(entry, "kind")} for name, entry in features.items()]
     listed = [features] if isinstance(features, str) else features
-    return [as_section(one, "name") for one in listed]
+    return [as_section(entry, "name") for entry in listed]

@@ -60,7 +60,7 @@ def save(engine: Engine, job: LoadedJob, folder: Path, services: str, *, overwri
     with deferred_interrupts(), TemporaryDirectory(prefix=".saving-", dir=folder) as temporary:
         stage, own = Path(temporary), _own_files(folder)
         _write_files(engine, job, stage, folder, source)
-        new = _hashes(stage, (str(one.relative_to(stage)) for one in stage.rglob("*")))
+        new = _hashes(stage, (str(path.relative_to(stage)) for path in stage.rglob("*")))
         for name, found in _hashes(folder, new.keys() - own.keys()).items():
             if found != new.pop(name):
                 raise _foreign(folder / name)
@@ -83,7 +83,7 @@ def save(engine: Engine, job: LoadedJob, folder: Path, services: str, *, overwri
                 (folder / name).parent.mkdir(parents=True, exist_ok=True)
                 (stage / name).replace(folder / name)
             # Modules stay, because an earlier checkpoint may need them.
-            for name in [one for one in own if one not in new and one.startswith(f"{IDS}/")]:
+            for name in [path for path in own if path not in new and path.startswith(f"{IDS}/")]:
                 if deletes:
                     (folder / name).unlink()
                 del own[name]
@@ -106,7 +106,7 @@ def save(engine: Engine, job: LoadedJob, folder: Path, services: str, *, overwri
 def read_ids(folder: Path) -> dict[str, Any]:
     """Return the original IDs that were saved in a folder, by feature."""
     files = (folder / name for name in _own_files(folder) if name.startswith(f"{IDS}/"))
-    return {unquote(one.stem): pq.read_table(one).column(0).combine_chunks() for one in files}
+    return {unquote(path.stem): pq.read_table(path).column(0).combine_chunks() for path in files}
 
 
 def _own_files(folder: Path) -> dict[str, str]:
@@ -114,14 +114,14 @@ def _own_files(folder: Path) -> dict[str, str]:
     with suppress(OSError, ValueError, TypeError):
         listed = json.loads((folder / _RECORD).read_text())
         found = _hashes(folder, (name for name, _ in listed if ".." not in Path(name).parts))
-        return {name: one for name, one in found.items() if [name, one] in listed}
+        return {name: digest for name, digest in found.items() if [name, digest] in listed}
     # Release cf08d55 kept no record, so its files follow from the stored definition.
     with suppress(StoreError, SpecError):
         if (folder / STORE).is_dir():
             keys = json.loads(read_definition(open_location(str(folder / STORE))).text)
-            files = _hashes(folder, (_ids_file(one["name"]) for one in keys["features"]))
-            names = [one for one in files if pq.read_schema(folder / one).names == ["id"]]
-            names += [str(one) for name in code_of(keys) for one in _module_files(name, folder)]
+            files = _hashes(folder, (_ids_file(feature["name"]) for feature in keys["features"]))
+            names = [path for path in files if pq.read_schema(folder / path).names == ["id"]]
+            names += [str(path) for name in code_of(keys) for path in _module_files(name, folder)]
             return _hashes(folder, [*names, f"{DATA_FOLDER}/{EMPTY}"])
     return {}
 
@@ -144,7 +144,9 @@ def _keys(engine: Engine, job: LoadedJob, source: str) -> Keys:
     keys, root = definition_of(job), job.document.root
     keys["source"]["path"] = source
     keys |= {name: root[name] for name in ("serve", "guard", "cluster") if name in root}
-    keys["features"] = [_with_absolute_encoder(one, job.code_folder) for one in keys["features"]]
+    keys["features"] = [
+        _with_absolute_encoder(feature, job.code_folder) for feature in keys["features"]
+    ]
     keys["train"] = {**keys.get("train", {}), "shards": len(engine.shards)}
     if keys["train"] == {"shards": 1}:
         del keys["train"]
@@ -171,9 +173,9 @@ def _write_files(engine: Engine, job: LoadedJob, stage: Path, folder: Path, sour
                 f"{name} is defined in the main script or notebook, so other programs cannot load the "
                 "saved model; move it to a module"
             )
-        for one in _module_files(name, job.code_folder):
-            if (job.code_folder / one.parts[0]).resolve() not in folder.resolve().parents:
-                shutil.copy(job.code_folder / one, staged(one))
+        for path in _module_files(name, job.code_folder):
+            if (job.code_folder / path.parts[0]).resolve() not in folder.resolve().parents:
+                shutil.copy(job.code_folder / path, staged(path))
 
 
 def _ids_file(feature: str) -> str:
@@ -185,7 +187,7 @@ def _module_files(name: str, folder: Path) -> list[Path]:
     top = name.partition(":")[0].partition(".")[0]
     is_package = (folder / top / "__init__.py").is_file()
     files = (folder / top).rglob("*") if is_package else [folder / f"{top}.py"]
-    return [one.relative_to(folder) for one in files if one.is_file() and one.suffix != ".pyc"]
+    return [path.relative_to(folder) for path in files if path.is_file() and path.suffix != ".pyc"]
 
 
 def _with_absolute_encoder(entry: Keys, folder: Path) -> Keys:

@@ -36,7 +36,7 @@ class _Dumper(yaml.SafeDumper):
     def represent_data(self, data: Any) -> yaml.Node:
         if isinstance(data, yaml.Node):
             return data
-        if isinstance(data, dict) and any(isinstance(one, yaml.Node) for one in data.values()):
+        if isinstance(data, dict) and any(isinstance(value, yaml.Node) for value in data.values()):
             # Within braces, ${NAME} would need quotes, which would make it a string.
             return self.represent_mapping("tag:yaml.org,2002:map", data, flow_style=False)
         if not isinstance(data, str):
@@ -57,7 +57,7 @@ def job_text(keys: Keys, earlier: str, services: str) -> str:
         is_shared = isinstance(value, dict) and isinstance(merged.get(name), dict)
         merged[name] = value | merged[name] if is_shared else value
     text = _header(keys["source"]["path"]) + _dumped(merged)
-    first, second = (yaml.load(one, yaml.BaseLoader) for one in (earlier, text))  # noqa: S506  # only strings
+    first, second = (yaml.load(document, yaml.BaseLoader) for document in (earlier, text))  # noqa: S506  # only strings
     return earlier if first == second and earlier.startswith(MARK) else text
 
 
@@ -85,7 +85,7 @@ def services_of(file: Path) -> str:
     path = source["path"].value if isinstance(source, dict) and "path" in source else ""
     if str(path).replace(_PREFIX, "") == DATA_FOLDER:
         kept["source"] = {key: source[key] for key in ("follow",) if key in source}
-    for node in (one for section in kept.values() for one in section.values()):
+    for node in (value for section in kept.values() for value in section.values()):
         _make_absolute(node, file.resolve().parent)
     return _dumped(kept)
 
@@ -95,11 +95,11 @@ def _sections(text: str) -> Keys:
 
     def opened(node: Any) -> Any:
         is_mapping = isinstance(node, yaml.MappingNode)
-        return {key.value: one for key, one in node.value} if is_mapping else node
+        return {key.value: value for key, value in node.value} if is_mapping else node
 
     try:
         root = opened(yaml.compose(text, yaml.SafeLoader)) or {}
-        return {name: opened(one) for name, one in root.items()}
+        return {name: opened(node) for name, node in root.items()}
     except (yaml.YAMLError, AttributeError, TypeError) as error:
         raise SpecError(
             "the folder's job.yaml is not valid YAML; correct it, or choose another folder"
@@ -107,8 +107,8 @@ def _sections(text: str) -> Keys:
 
 
 def _make_absolute(node: Any, folder: Path) -> None:
-    for one in node.value if isinstance(node, yaml.SequenceNode) else [node]:
-        for key, path in one.value if isinstance(one, yaml.MappingNode) else ():
+    for child in node.value if isinstance(node, yaml.SequenceNode) else [node]:
+        for key, path in child.value if isinstance(child, yaml.MappingNode) else ():
             if key.value in _PATH_KEYS and path.tag.endswith("str") and path.value[:1] not in "$~":
                 path.value = str(folder / path.value)
 

@@ -83,7 +83,7 @@ def _of_job(job: LoadedJob, store: str | None) -> Found:
 def _job_files_of(store: str) -> Iterator[Path]:
     """Yield the job files near a store, or in the working directory, that name it."""
     above = () if "://" in store else Path(store).resolve().parents[:_FOLDERS_ABOVE]
-    for file in (one for folder in (*above, Path.cwd()) for one in sorted(folder.glob("*.y*ml"))):
+    for file in (path for folder in (*above, Path.cwd()) for path in sorted(folder.glob("*.y*ml"))):
         with suppress(TrilithError):
             document = read_document(file, os.environ)
             named = document.at(("store", "url"))

@@ -128,7 +128,7 @@ class TableData:
     def fractions(self, names: Iterable[str]) -> dict[str, float | None]:
         """Return a record of all columns, with the largest fractional part of the floats among `names`."""
         table = self.frame.table(names)
-        floats = (one.name for one in table.schema if pa.types.is_floating(one.type))
+        floats = (field.name for field in table.schema if pa.types.is_floating(field.type))
         found = {name: np.fmax.reduce(np.modf(np.asarray(table[name]))[0] % 1) for name in floats}
         return dict.fromkeys(self.frame.names) | found
 
@@ -156,8 +156,12 @@ class TableData:
                 # Repeated items beside an unknown column are events whose user has another name.
                 is_catalog = len(self._whole(label.column)[0].unique()) == self.frame.rows
                 may |= {*label.columns} if is_catalog or not unknown else set()
-        may -= {one["name"] for one in self._keys.get("features", ()) if "kind" not in one}
-        return [one for one in sorted(may) if not (self._has(one) or did_you_mean(one, unknown))]
+        may -= {
+            feature["name"] for feature in self._keys.get("features", ()) if "kind" not in feature
+        }
+        return [
+            name for name in sorted(may) if not (self._has(name) or did_you_mean(name, unknown))
+        ]
 
     def _source(self, job: LoadedJob, names: Sequence[str]) -> MemorySource:
         table, time = self.frame.table(names), event_time_of(job, ErrorLocations(job.document))
@@ -225,8 +229,13 @@ def with_window(keys: Keys, folder: Path, records: pa.RecordBatch | None, rows: 
 
 def _optional(examples: ExampleSpec) -> set[str]:
     """Return the columns of attributes, which the model looks up if a record lacks them."""
-    each = examples.features.features
-    return {name for one in each if getattr(one, "attribute_of", None) for name in one.columns}
+    features = examples.features.features
+    return {
+        name
+        for feature in features
+        if getattr(feature, "attribute_of", None)
+        for name in feature.columns
+    }
 
 
 def required_columns(reader: ExampleReader, examples: ExampleSpec) -> list[str]:

@@ -329,4 +329,4 @@ class CodeMismatchError(PsError, OperationalError):
 def fault_of(message: str) -> str:
     """Return an error message without the paths and numbers in which repeats of one fault differ."""
     words = message.split()
-    return " ".join(one for one in words if "/" not in one and not any(map(str.isdigit, one)))
+    return " ".join(word for word in words if "/" not in word and not any(map(str.isdigit, word)))

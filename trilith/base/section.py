@@ -78,7 +78,9 @@ def _read_section(cls: type, source: object, handler: Any) -> Any:
 
     def read(found: object) -> object:
         try:
-            return cls(**{one.name: getattr(found, one.name) for one in dataclasses.fields(form)})
+            return cls(
+                **{field.name: getattr(found, field.name) for field in dataclasses.fields(form)}
+            )
         except TrilithError as error:
             raise PydanticCustomError("whole_message", "{text}", {"text": str(error)}) from error
 
@@ -89,14 +91,14 @@ def _read_section(cls: type, source: object, handler: Any) -> Any:
 @cache
 def _file_form(cls: Any) -> Any:
     """Build a dataclass with only the section's job-file keys, in order, for pydantic."""
-    keys = [copy(one) for one in dataclasses.fields(cls) if one.metadata]
-    for one in keys:
-        one.kw_only = True  # otherwise pydantic lists positional fields first
-        if "is_tag" in one.metadata:
-            one.default = dataclasses.MISSING
+    keys = [copy(field) for field in dataclasses.fields(cls) if field.metadata]
+    for field in keys:
+        field.kw_only = True  # otherwise pydantic lists positional fields first
+        if "is_tag" in field.metadata:
+            field.default = dataclasses.MISSING
     name = getattr(cls, "schema_name", cls.__name__)
     form = dataclasses.make_dataclass(
-        name, [(one.name, one.type, one) for one in keys], init=False, repr=False, eq=False
+        name, [(field.name, field.type, field) for field in keys], init=False, repr=False, eq=False
     )
     form.__module__, form.__doc__ = cls.__module__, cls.__doc__
     # Some pydantic releases omit a dataclass's docstring from the schema.
@@ -109,13 +111,13 @@ def _file_form(cls: Any) -> Any:
 def as_written(value: Any) -> Any:
     """Convert a section to a dict with all its job-file keys. Other values are returned unchanged."""
     if isinstance(value, dict):
-        return {name: as_written(each) for name, each in value.items()}
+        return {name: as_written(item) for name, item in value.items()}
     if not dataclasses.is_dataclass(value):
         return value
     return {
-        one.metadata.get("alias", one.name): as_written(getattr(value, one.name))
-        for one in dataclasses.fields(value)
-        if one.metadata
+        field.metadata.get("alias", field.name): as_written(getattr(value, field.name))
+        for field in dataclasses.fields(value)
+        if field.metadata
     }
 
 

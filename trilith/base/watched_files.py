@@ -45,5 +45,5 @@ class WatchedFiles:
     def _stamps(self) -> tuple[_Stamp, ...]:
         found = (path.stat() for path in self._paths)
         return tuple(
-            (one.st_dev, one.st_ino, one.st_size, one.st_mtime_ns, _requested) for one in found
+            (stat.st_dev, stat.st_ino, stat.st_size, stat.st_mtime_ns, _requested) for stat in found
         )

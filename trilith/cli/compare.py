@@ -103,7 +103,7 @@ def compare(
 
         for job_file in job_files:
             check_outputs(job_file, json_file, out)
-        chosen = job_variants(job_files, [variation(one) for one in vary or ()])
+        chosen = job_variants(job_files, [variation(option) for option in vary or ()])
         if len(chosen) < 2:
             raise typer.BadParameter(
                 "there is only one configuration to compare; add --vary KEY=VALUE,VALUE or another job "
@@ -128,11 +128,11 @@ def compare(
                     title += f", stopped by {signals.cause}"
                 show(title, trials, found)
                 if json_file is not None:
-                    _write_json(json_file, trials, found, [one.changes for one in chosen])
+                    _write_json(json_file, trials, found, [trial.changes for trial in chosen])
                 if not no_report or out is not None:
                     usual = Path("runs", name, "compare.html")
                     write_page(comparison_page(title, trials, found), out, usual)
-            failure = next((one.error for one in trials if one.error is not None), None)
+            failure = next((trial.error for trial in trials if trial.error is not None), None)
             if failure is not None:
                 raise failure
     raise typer.Exit(signals.exit_code)
@@ -223,15 +223,15 @@ def _write_json(
     from trilith.tools.report.outcome import outcome
 
     settings = []
-    for one in found.contenders:
-        run = contenders[one.number]
+    for trial in found.contenders:
+        run = contenders[trial.number]
         settings.append(
             {
-                "setting": one.name,
+                "setting": trial.name,
                 "changes": {
-                    ".".join(map(str, key)): value for key, value in changes[one.number].items()
+                    ".".join(map(str, key)): value for key, value in changes[trial.number].items()
                 },
-                "compared": asdict(one),
+                "compared": asdict(trial),
                 "alone": outcome(run.plan.name, run.progress, run.metrics, run.digest),
             }
         )

@@ -135,9 +135,9 @@ def _findings_table(summary: Mapping[str, Number]) -> Any:
     table = Table(title="what the system did", title_justify="left", show_header=False, box=None)
     table.add_column(style="dim", no_wrap=True)
     table.add_column(max_width=80)
-    for one in findings(summary):
-        text = Text.assemble((one.value, "bold"), f": {one.note} ", marks[one.good])
-        table.add_row(one.name, text)
+    for finding in findings(summary):
+        text = Text.assemble((finding.value, "bold"), f": {finding.note} ", marks[finding.good])
+        table.add_row(finding.name, text)
     return table
 
 

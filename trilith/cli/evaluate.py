@@ -142,9 +142,11 @@ def _show(found: Estimates, left_out: int, reward: str, confidence: float) -> No
         "  self-normalized (SNIPS)": found.snips,
         "  doubly robust": found.doubly_robust,
     }
-    for name, one in rows.items():
-        if one is not None:
-            table.add_row(name, f"{one.value:.5f}", f"{one.low:.5f} to {one.high:.5f}")
+    for name, estimate in rows.items():
+        if estimate is not None:
+            table.add_row(
+                name, f"{estimate.value:.5f}", f"{estimate.low:.5f} to {estimate.high:.5f}"
+            )
     screen = console()
     if found.effective < 1:
         screen.print(f"{reward} per request: {found.logged.value:.5f} under the logging policy")

@@ -92,10 +92,10 @@ def append(
                     markup=False,
                 )
             records = _lines(left_out) if file == "-" else _batches(file, kind, left_out)
-            for one in records:
-                client.append(stream, one)
-                appended += 1 if isinstance(one, dict) else one.num_rows
-                if not isinstance(one, dict) or appended % _REPORTED_EVERY == 0:
+            for item in records:
+                client.append(stream, item)
+                appended += 1 if isinstance(item, dict) else item.num_rows
+                if not isinstance(item, dict) or appended % _REPORTED_EVERY == 0:
                     line.update(f"appending to {stream}: {appended:,} records")
     typer.echo(f"{stream}: {appended:,} records appended", err=True)
     if left_out.count:
@@ -137,8 +137,8 @@ def _batches(path: str, kind: str | None, left_out: _LeftOut) -> Iterator[pa.Rec
 
     for file in find_files(path):
         for chunk in all_columns_reader(file, kind).read(file, 0):
-            for one in chunk.rejected:
-                left_out.add(one.offset, one.reason, one.record)
+            for record in chunk.rejected:
+                left_out.add(record.offset, record.reason, record.record)
             if chunk.columns.num_rows:
                 yield chunk.columns
 
@@ -207,10 +207,10 @@ def status(
     from trilith.cli.terminal.console import console
 
     table = Table("stream", "first", "end", "size", "needed by")
-    for name, one in found.items():
-        consumers = ", ".join(f"{who} from {at:,}" for who, at in one["consumers"].items())
-        size = formatting.size(one["bytes"])
-        table.add_row(name, f"{one['first']:,}", f"{one['end']:,}", size, consumers)
+    for name, stream in found.items():
+        consumers = ", ".join(f"{who} from {at:,}" for who, at in stream["consumers"].items())
+        size = formatting.size(stream["bytes"])
+        table.add_row(name, f"{stream['first']:,}", f"{stream['end']:,}", size, consumers)
     console().print(table)
 
 
@@ -224,8 +224,10 @@ def _streams(folder: Path) -> dict[str, dict[str, Any]]:
     from trilith.ingest.sources.file_source import natural_key
 
     names = LogStreams(folder, SystemClock()).names()
-    partitions = (one for one in folder.glob("*/*") if one.name.isdecimal() and segments(one))
-    names = sorted([*names, *(str(one.relative_to(folder)) for one in partitions)], key=natural_key)
+    partitions = (path for path in folder.glob("*/*") if path.name.isdecimal() and segments(path))
+    names = sorted(
+        [*names, *(str(path.relative_to(folder)) for path in partitions)], key=natural_key
+    )
     if not names:
         raise SourceError(folder.name, 0, f"{folder} holds no streams; check the path")
     found = {}
@@ -234,7 +236,7 @@ def _streams(folder: Path) -> dict[str, dict[str, Any]]:
         found[name] = {
             "first": log.first,
             "end": log.present_end().end,
-            "bytes": sum(one.path.stat().st_size for one in segments(log.folder)),
+            "bytes": sum(segment.path.stat().st_size for segment in segments(log.folder)),
             "consumers": dict(committed_offsets(log.folder)),
         }
     return found
@@ -278,5 +280,7 @@ def tail(
                 return
             source.wait(_WAIT_S)
             readers |= {
-                one: source.read(one, 0) for one in source.partitions() if one not in readers
+                partition: source.read(partition, 0)
+                for partition in source.partitions()
+                if partition not in readers
             }

@@ -136,7 +136,7 @@ def _slate(plan: ModelSpec, context: list[str], candidate: list[str], beside: li
 
     features = plan.examples.features
     fields = input_fields(features)
-    others = [one for given in beside for one in candidates_in(given, fields)]
+    others = [candidate for given in beside for candidate in candidates_in(given, fields)]
     if features.statistics is None or not features.statistics.depend_on_slate:
         others = []
     elif not others:
@@ -205,17 +205,17 @@ def _values(plan: ModelSpec, example: Mapping[str, FeatureValue]) -> dict[str, s
     """Return each feature's value as display text. A feature cross shows the values that it combines."""
     from trilith.cli.predict import shown
 
-    features = {one.name: one for one in plan.examples.features.features}
+    features = {feature.name: feature for feature in plan.examples.features.features}
     there = {**example, **_computed(plan, example)}
 
     def value(name: str) -> str:
-        one = features[name]
-        if one.reads == "features":
-            return " × ".join(map(value, one.members))
+        feature = features[name]
+        if feature.reads == "features":
+            return " × ".join(map(value, feature.members))
         # Time features and features filled in from the stream read no column.
-        without = "now" if one.reads == "time" else "from the stream"
-        unsaid = "missing" if one.attribute_of is None else "last known value"
-        return " × ".join(shown(there.get(name)) or unsaid for name in one.columns) or without
+        without = "now" if feature.reads == "time" else "from the stream"
+        unsaid = "missing" if feature.attribute_of is None else "last known value"
+        return " × ".join(shown(there.get(name)) or unsaid for name in feature.columns) or without
 
     return {name: value(name) for name in features}
 
@@ -231,12 +231,14 @@ def _computed(plan: ModelSpec, example: Mapping[str, FeatureValue]) -> dict[str,
         return {}
     rules = QueryRules(input_fields(spec), max_candidates=1)
     query = read_query(named_request({}, [example]), rules, now_us=0)
-    found = [one for one in spec.with_computed(query.candidates, query.context) if one is not None]
+    found = [
+        batch for batch in spec.with_computed(query.candidates, query.context) if batch is not None
+    ]
     return {
-        one.name: python_value(batch.column(one.name)[0])
-        for one in spec.computed
+        column.name: python_value(batch.column(column.name)[0])
+        for column in spec.computed
         for batch in found
-        if one.name in batch.schema.names
+        if column.name in batch.schema.names
     }
 
 
@@ -252,20 +254,23 @@ def _grouped(
 
     spec = plan.examples.features
     if not spec.counted_names:
-        return [(one, 1) for one in contributions]
-    own = {one.name for one in spec.features if not isinstance(one, Statistic)}
-    ids = {*(one.name for one in spec.with_fids), *(spec.pairs.key_features if spec.pairs else ())}
-    pairs = [f"{one}{sign}{other}" for one in ids for other in ids for sign in (" & ", " > ")]
+        return [(contribution, 1) for contribution in contributions]
+    own = {feature.name for feature in spec.features if not isinstance(feature, Statistic)}
+    ids = {
+        *(feature.name for feature in spec.with_fids),
+        *(spec.pairs.key_features if spec.pairs else ()),
+    }
+    pairs = [f"{first}{sign}{other}" for first in ids for other in ids for sign in (" & ", " > ")]
     counted = sorted([*ids, *pairs], key=len, reverse=True)
     found: dict[str, tuple[Contribution, int]] = {}
-    for one in contributions:
-        name = one.feature
+    for contribution in contributions:
+        name = contribution.feature
         if name not in own:
-            of = next((each for each in counted if name.startswith(f"{each} ")), "page")
+            of = next((key for key in counted if name.startswith(f"{key} ")), "page")
             name = f"{of}, as counted"
         before, count = found.get(name, (Contribution(name, 0.0, 0.0), 0))
-        together = before.together + one.together
-        found[name] = Contribution(name, before.alone + one.alone, together), count + 1
+        together = before.together + contribution.together
+        found[name] = Contribution(name, before.alone + contribution.alone, together), count + 1
     return list(found.values())
 
 
@@ -281,14 +286,14 @@ def _as_object(
         "baseline": explanation.baseline,
         "contributions": [
             {
-                "feature": one.feature,
-                "value": values.get(one.feature, ""),
-                "contribution": one.total,
-                "alone": one.alone,
-                "together": one.together,
-                "unknown_fids": found.unknown_fids.get(one.feature, 0),
+                "feature": contribution.feature,
+                "value": values.get(contribution.feature, ""),
+                "contribution": contribution.total,
+                "alone": contribution.alone,
+                "together": contribution.together,
+                "unknown_fids": found.unknown_fids.get(contribution.feature, 0),
             }
-            for one, _ in _grouped(plan, explanation.contributions)
+            for contribution, _ in _grouped(plan, explanation.contributions)
         ],
         **version_json(found),
     }
@@ -310,15 +315,17 @@ def _table(
     table.add_column("together", justify="right")
     table.add_row("", "no feature is known", f"{explanation.baseline:+.4f}", "", "")
     grouped = _grouped(plan, explanation.contributions)
-    for one, count in sorted(grouped, key=lambda each: -abs(each[0].total)):
-        unknown = " (no embedding)" if found.unknown_fids.get(one.feature) else ""
-        value = values.get(one.feature) or f"{formatting.count(count, 'number')} of the stream"
+    for contribution, count in sorted(grouped, key=lambda pair: -abs(pair[0].total)):
+        unknown = " (no embedding)" if found.unknown_fids.get(contribution.feature) else ""
+        value = (
+            values.get(contribution.feature) or f"{formatting.count(count, 'number')} of the stream"
+        )
         table.add_row(
-            one.feature,
+            contribution.feature,
             f"{value}{unknown}",
-            f"{one.total:+.4f}",
-            f"{one.alone:+.4f}",
-            f"{one.together:+.4f}",
+            f"{contribution.total:+.4f}",
+            f"{contribution.alone:+.4f}",
+            f"{contribution.together:+.4f}",
         )
     return table
 
@@ -343,8 +350,8 @@ def _show_heaviest(
         return
     # A model with its own uncertainty stores sums of evidence instead of weights.
     has_weight = (model := plan.make_model()).leading_zeros > 0 and own_estimator(model) is None
-    for one in found:
-        console().print(_heaviest_table(one, has_weight=has_weight))
+    for inspected in found:
+        console().print(_heaviest_table(inspected, has_weight=has_weight))
 
 
 def _heaviest_table(slot: InspectedSlot, *, has_weight: bool) -> Any:
@@ -374,7 +381,7 @@ def _slot_number(slot: str, features: Features) -> int:
     """Resolve a feature name or slot number to a slot. Raises SpecError."""
     from trilith.base.errors import SpecError
 
-    slots = {one.name: one.slot for one in features if one.slot is not None}
+    slots = {feature.name: feature.slot for feature in features if feature.slot is not None}
     if slot in slots:
         return slots[slot]
     if slot.isascii() and slot.isdigit() and int(slot) in slots.values():

@@ -102,7 +102,7 @@ def _serve(plan: JobConfig, options: FrozenOptions, *, plain: bool, quiet: bool)
             part = Part.parse(options.part)
         except ConfigError as error:
             raise typer.BadParameter(f"--part: {error}") from error
-    addresses = [_addresses(one) for one in options.parts or ()]
+    addresses = [_addresses(part) for part in options.parts or ()]
     if part is not None and addresses:
         raise typer.BadParameter(
             "--part and --parts cannot be combined: use --part on embedding servers, and --parts on "
@@ -187,11 +187,11 @@ def _listening(config: ServingConfig, listen: str) -> ServingConfig:
 def _addresses(given: str) -> list[str]:
     from trilith.base.rpc.addresses import is_host_port
 
-    found = [one.strip() for one in given.split(",")]
-    for one in found:
-        if not is_host_port(one):
+    found = [part.strip() for part in given.split(",")]
+    for address in found:
+        if not is_host_port(address):
             raise typer.BadParameter(
-                f"--parts {given}: {one!r} is not HOST:PORT; for instance --parts a:8501,b:8501 --parts c:8501"
+                f"--parts {given}: {address!r} is not HOST:PORT; for instance --parts a:8501,b:8501 --parts c:8501"
             )
     return found
 

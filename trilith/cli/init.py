@@ -163,14 +163,14 @@ def init(
     from trilith.tools.init.exploration import exploring
     from trilith.tools.init.sample import FormatOptions
 
-    if any("=" not in one for one in kind or ()):
+    if any("=" not in option for option in kind or ()):
         raise typer.BadParameter("write COLUMN=KIND, such as zip=categorical", param_hint="--kind")
     options = Options(
         source=FormatOptions(
             file_format,
             "\t" if delimiter in ("\\t", "tab") else delimiter,
             header,
-            None if columns is None else [one.strip() for one in columns.split(",")],
+            None if columns is None else [name.strip() for name in columns.split(",")],
             encoding,
         ),
         label=label,
@@ -180,7 +180,7 @@ def init(
         time_format=time_format,
         keep=keep or (),
         drop=drop or (),
-        kinds={one.rpartition("=")[0]: one.rpartition("=")[2] for one in kind or ()},
+        kinds={option.rpartition("=")[0]: option.rpartition("=")[2] for option in kind or ()},
         model=model,
         item=item,
         user=user,
@@ -246,9 +246,10 @@ def _show(draft: Draft, output: Path, notes: list[str], command: str) -> None:
         screen.print(Text.assemble((f"{heading:10}", "bold"), text), soft_wrap=True)
 
     def settings(section: dict[str, Any]) -> str:
-        shown = {key: one for key, one in section.items() if key not in ("path", "columns")}
+        shown = {key: value for key, value in section.items() if key not in ("path", "columns")}
         return ", ".join(
-            f"{key} {one if key == 'format' else json.dumps(one)}" for key, one in shown.items()
+            f"{key} {value if key == 'format' else json.dumps(value)}"
+            for key, value in shown.items()
         )
 
     sections, reasons = draft.sections, draft.reasons
@@ -303,10 +304,14 @@ def _as_object(
         "file": str(output),
         "records": len(draft.sample.records),
         "is_complete": draft.sample.is_complete,
-        "job": {"job": name, **draft.sections, "features": [one.entry for one in draft.features]},
+        "job": {
+            "job": name,
+            **draft.sections,
+            "features": [feature.entry for feature in draft.features],
+        },
         "reasons": draft.reasons
-        | {"features": {one.entry["name"]: one.reason for one in draft.features}},
-        "left_out": [asdict(one) for one in draft.left_out],
+        | {"features": {feature.entry["name"]: feature.reason for feature in draft.features}},
+        "left_out": [asdict(entry) for entry in draft.left_out],
         "notes": notes,
         "next": command,
     }

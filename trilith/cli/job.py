@@ -242,10 +242,10 @@ def _show_data(screen: Console, found: DataFacts) -> None:
     for note in found.notes:
         line(f"  {note}")
     _show_columns(screen, found.columns)
-    for one in found.reasons[:_REASONS_SHOWN]:
-        mostly = "" if one.value is None else f", mostly {one.value!r}"
-        line(f"  quarantined: {one.records:,} × {one.reason}{mostly}")
-    rest = sum(one.records for one in found.reasons[_REASONS_SHOWN:])
+    for reason in found.reasons[:_REASONS_SHOWN]:
+        mostly = "" if reason.value is None else f", mostly {reason.value!r}"
+        line(f"  quarantined: {reason.records:,} × {reason.reason}{mostly}")
+    rest = sum(reason.records for reason in found.reasons[_REASONS_SHOWN:])
     if rest:
         line(f"  quarantined: {rest:,} for other reasons")
 
@@ -257,13 +257,13 @@ def _show_columns(screen: Console, columns: Sequence[ColumnFacts]) -> None:
     table = Table("feature", "column", box=SIMPLE_HEAD)
     for heading in ("missing", "ids", "least", "most"):
         table.add_column(heading, justify="right")
-    for one in columns:
+    for column in columns:
         table.add_row(
-            one.feature,
-            one.column,
-            "" if not one.missing else f"{one.missing:.1%}",
-            "" if one.distinct is None else f"{one.distinct:,}",
-            *("" if edge is None else f"{edge:g}" for edge in (one.least, one.most)),
+            column.feature,
+            column.column,
+            "" if not column.missing else f"{column.missing:.1%}",
+            "" if column.distinct is None else f"{column.distinct:,}",
+            *("" if edge is None else f"{edge:g}" for edge in (column.least, column.most)),
         )
     if columns:
         screen.print(table)
@@ -279,10 +279,10 @@ def _as_object(fitted: FittedPlan[JobConfig], found: DataFacts | None) -> dict[s
     return {
         "job": plan.name,
         "recipe": recipe_facts(plan.recipe, plan.mode),
-        "features": [asdict(one) for one in facts.feature_facts(plan)],
-        "tables": [asdict(one) for one in facts.table_facts(plan)],
+        "features": [asdict(feature) for feature in facts.feature_facts(plan)],
+        "tables": [asdict(table) for table in facts.table_facts(plan)],
         "names": [feature.name for feature in plan.examples.named],
-        "dense": [asdict(one) for one in facts.dense_facts(plan)],
+        "dense": [asdict(variable) for variable in facts.dense_facts(plan)],
         "store": facts.store_facts(plan),
         "changes": list(fitted.changes),
         "warnings": list(plan.warnings),

@@ -55,8 +55,8 @@ def print_load(
         if ramp is not None:
             found["highest_per_s"] = chosen.rate_per_s if chosen.holds else None
             found["ramp"] = [
-                {"rate_per_s": one.rate_per_s, "holds": one.holds, **one.load.as_json()}
-                for one in steps
+                {"rate_per_s": step.rate_per_s, "holds": step.holds, **step.load.as_json()}
+                for step in steps
             ]
         typer.echo(json.dumps(found, indent=2))
         return
@@ -68,7 +68,9 @@ def print_load(
     screen.print(_table(chosen.load))
     for status, fault in chosen.load.faults.items():
         screen.print(f"{status}: {fault}", style="dim")
-    warning = next((one.load.warning for one in steps if not one.holds and one.load.warning), "")
+    warning = next(
+        (step.load.warning for step in steps if not step.holds and step.load.warning), ""
+    )
     if said := warning or chosen.load.warning:
         typer.echo(said, err=True)
 
@@ -77,11 +79,11 @@ def _ramp_table(steps: Sequence[RampStep]) -> Table:
     table = Table("requests/s", "in time", "p50", "p99", "")
     for column in table.columns[:4]:
         column.justify = "right"
-    for one in sorted(steps, key=lambda each: each.rate_per_s):
-        share = one.load.responded / max(one.load.requests, 1)
-        p50, p99 = (milliseconds(one.load.latency_ms.get(name)) for name in ("p50", "p99"))
+    for step in sorted(steps, key=lambda step: step.rate_per_s):
+        share = step.load.responded / max(step.load.requests, 1)
+        p50, p99 = (milliseconds(step.load.latency_ms.get(name)) for name in ("p50", "p99"))
         table.add_row(
-            f"{one.rate_per_s:,.4g}", f"{share:.2%}", p50, p99, "holds" if one.holds else ""
+            f"{step.rate_per_s:,.4g}", f"{share:.2%}", p50, p99, "holds" if step.holds else ""
         )
     return table
 

@@ -32,7 +32,9 @@ def check_outputs(job_file: Path, *outputs: Path | None) -> None:
     """Raise BadParameter if an output would replace another output, the job file or the job's data."""
     from trilith.job.schema.document import read_document
 
-    files = [Path(os.path.realpath(one)) for one in outputs if one and one.parent != Path("/dev")]
+    files = [
+        Path(os.path.realpath(path)) for path in outputs if path and path.parent != Path("/dev")
+    ]
     for file in files:
         if files.count(file) > 1:
             raise typer.BadParameter(f"two outputs are named {file}; give each its own file")

@@ -78,7 +78,9 @@ def predict(
         with PredictClient(target, timeout_s=timeout, token=access.token, tls=access.tls) as client:
             columns = {column.name: column for column in client.get_model().features}
             shared = merged(context or [], columns)
-            requested = [each for given in candidates for each in candidates_in(given, columns)]
+            requested = [
+                candidate for given in candidates for candidate in candidates_in(given, columns)
+            ]
             response = client.predict(shared, requested, places=places)
     if as_json:
         typer.echo(json.dumps({"context": shared, **respond_json(requested, response)}, indent=2))
@@ -150,8 +152,8 @@ def respond_json(
         "unknown_fids": dict(response.unknown_fids),
     }
     if (slate := response.slate) is not None:
-        each = zip(slate.candidates.tolist(), slate.scores, slate.propensities, strict=True)
-        found["choices"] = [{"candidate": c, "score": s, "propensity": p} for c, s, p in each]
+        choices = zip(slate.candidates.tolist(), slate.scores, slate.propensities, strict=True)
+        found["choices"] = [{"candidate": c, "score": s, "propensity": p} for c, s, p in choices]
         found["request_id"] = response.request_id
     return found
 
@@ -170,7 +172,7 @@ def respond_table(requested: Sequence[Mapping[str, FeatureValue]], response: Pre
     for name in answers:
         table.add_column(name, justify="right")
     written = formatting.amount if several or response.of_numbers else formatting.metric
-    scores = zip(*(each.tolist() for each in answers.values()), strict=True)
+    scores = zip(*(column.tolist() for column in answers.values()), strict=True)
     rows = [
         [*(shown(candidate.get(name)) for name in names), *map(written, own)]
         for candidate, own in zip(requested, scores, strict=True)

@@ -107,7 +107,9 @@ def recommend(
         exit_codes("recommend", as_json=as_json),
         PredictClient(target, timeout_s=timeout, token=access.token, tls=access.tls) as client,
     ):
-        shared = merged(context or [], {one.name: one for one in client.get_model().features})
+        shared = merged(
+            context or [], {feature.name: feature for feature in client.get_model().features}
+        )
         common: dict[str, Any] = {
             "where": filters,
             "exclude": exclude,

@@ -46,7 +46,7 @@ def reference(
     parts = parts_of(job_schema())
     lines = [*_found(parts, key or "")]
     if not lines:
-        names = {one.name for part in parts for keys in part.keys.values() for one in keys}
+        names = {key.name for part in parts for keys in part.keys.values() for key in keys}
         hint = did_you_mean(str(key).rpartition(".")[2], names)
         raise typer.BadParameter(f"job files have no key {key}{hint}")
     typer.echo("\n".join(lines))
@@ -63,9 +63,9 @@ def _found(parts: Sequence[ReferenceSection], wanted: str) -> Iterator[str]:
         for kinds, several in part.keys.items()
         for key in several
     ]
-    there = [one for one in keys if _is_at(_within(one[0], one[2]), wanted)]
+    there = [entry for entry in keys if _is_at(_within(entry[0], entry[2]), wanted)]
     for place, (part, kinds, key) in enumerate(
-        there or [one for one in keys if one[2].name == wanted]
+        there or [entry for entry in keys if entry[2].name == wanted]
     ):
         yield from [""] if place else []
         yield from _key(part, kinds, key, _shown(_within(part, key)))

@@ -215,7 +215,7 @@ def progress_line(progress: RunProgress) -> str:
         parts.append(f"auc {formatting.metric(progress.auc)}")
         parts.append(f"log loss {formatting.metric(progress.log_loss)}")
     if (top := progress.retrieval) is not None:
-        own, popular = (formatting.metric(one, 3) for one in (top.hit_rate, top.popular_hit_rate))
+        own, popular = (formatting.metric(rate, 3) for rate in (top.hit_rate, top.popular_hit_rate))
         parts.append(f"hr@{top.k} {own} (popular {popular})")
     parts += [
         *(f"{name} {formatting.metric(value)}" for name, value in progress.ranking.items()),
@@ -253,7 +253,7 @@ def progress_panel(name: str, progress: RunProgress) -> RenderableType:
         "log loss": formatting.metric(progress.log_loss),
         "calibration": formatting.metric(progress.calibration, 3),
         "window AUC": formatting.metric(progress.window_auc),
-        **{each.upper(): formatting.metric(value) for each, value in progress.ranking.items()},
+        **{name.upper(): formatting.metric(value) for name, value in progress.ranking.items()},
     }
     if progress.rmse is not None:
         quality = {"RMSE": formatting.amount(progress.rmse)}
@@ -262,7 +262,7 @@ def progress_panel(name: str, progress: RunProgress) -> RenderableType:
         if not progress.has_labels:
             quality = {}
             found |= {f"NDCG@{top.k}": top.ndcg, "coverage": top.coverage}
-        quality |= {each: formatting.metric(value) for each, value in found.items()}
+        quality |= {name: formatting.metric(value) for name, value in found.items()}
     model = {
         "rows": f"{progress.rows:,}",
         "admitted": f"{progress.rows_admitted:,}",

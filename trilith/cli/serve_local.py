@@ -64,7 +64,7 @@ def serve_locally(plan: Plan, wanted: ResumeSpec, *, wait: bool, plain: bool, qu
                 return
         with started(run, reporter):
             _report_addresses(plan, run.fleet.replica_processes, reporter)
-            if all(one.in_child for one in run.fleet.replica_processes):
+            if all(replica.in_child for replica in run.fleet.replica_processes):
                 run_process_behind_serving()
             _train(run, signals, reporter)
 
@@ -109,9 +109,9 @@ def _train(run: LocalRun, signals: StopOnSignal, reporter: Reporter) -> None:
 def _report_addresses(
     plan: Plan, replicas: Sequence[ReplicaProcess], reporter: Reporter, how: str = ""
 ) -> None:
-    if urls := [one.http_url for one in replicas if one.http_url]:
+    if urls := [replica.http_url for replica in replicas if replica.http_url]:
         reporter.notify(f"serving HTTP at {', '.join(urls)}")
-    addresses = ", ".join(one.address for one in replicas)
+    addresses = ", ".join(replica.address for replica in replicas)
     reporter.notify(f"serving {plan.name} on {addresses}{how}; Ctrl-C stops")
 
 

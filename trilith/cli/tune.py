@@ -96,7 +96,7 @@ def tune(
         check_outputs(job_file, target)
         if out is None and is_foreign(target, "trilith tune"):
             raise typer.BadParameter(f"{target} exists and is not from trilith tune; give --out")
-        dimensions = [dimension(one) for one in search]
+        dimensions = [dimension(option) for option in search]
         budget = Budget(trials, None if time is None else duration_of(time), together)
         fixed = {searched.path for searched in dimensions if len(searched.choices) == 1}
 
@@ -132,7 +132,7 @@ def _check_extra() -> None:
 
 def _check_target(job_file: Path, target: Path) -> None:
     # Unlike Path.resolve(), this tolerates symlink loops.
-    there, own = (Path(os.path.realpath(one)) for one in (target, job_file))
+    there, own = (Path(os.path.realpath(path)) for path in (target, job_file))
     if there.parent != own.parent:
         raise RunError(
             f"{target} is not in the job file's folder, so its relative paths would break; write it "

@@ -74,7 +74,7 @@ def audit(plan: Plan, examples: Path) -> Audit | None:
 
 
 def _labels_counted(shard: Shard) -> int | None:
-    [mean] = [one.optimizer for one in shard.spec.dense if one.name == BASE_RATE]
+    [mean] = [variable.optimizer for variable in shard.spec.dense if variable.name == BASE_RATE]
     count = int(shard.pull_dense()[BASE_RATE][0])
     return count if isinstance(mean, RunningMean) and count < mean.horizon else None
 

@@ -56,5 +56,7 @@ def earnings(visits: Sequence[Visit], taste: ClickModel, frozen: Frozen | None) 
         "frozen": np.where(is_later[:, None], by_copy, shown),
         "oracle": np.argsort(-truth)[:, : len(attention)],
     }
-    clicks = {name: np.take_along_axis(truth, one, 1) @ attention for name, one in slates.items()}
+    clicks = {
+        name: np.take_along_axis(truth, slate, 1) @ attention for name, slate in slates.items()
+    }
     return Earnings(at_s, clicks | {"random": truth.mean(axis=1) * attention.sum()}, frozen.at_s)

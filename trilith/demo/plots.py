@@ -71,7 +71,7 @@ def _recovery_plot(seen: DemoResult) -> Plot:
     times = [progress.elapsed_s for progress in seen.history]
     responses = np.searchsorted([response.at_s for response in seen.answers], times)
     served = Series("impressions served", times, (responses * SHOWN).tolist(), 1)
-    trained = Series("examples trained on", times, [one.examples for one in seen.history], 0)
+    trained = Series("examples trained on", times, [sample.examples for sample in seen.history], 0)
     return Plot.of(
         "Recovery from a killed shard",
         "While the shard is down (shaded), the replicas keep serving and training pauses. Training then catches "

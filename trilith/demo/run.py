@@ -83,7 +83,7 @@ def run_demo(
 
     def record(progress: RunProgress) -> None:
         history.append(progress)
-        syncs.extend((progress.elapsed_s, one.synced) for one in started)
+        syncs.extend((progress.elapsed_s, loop.synced) for loop in started)
         on_progress(progress)
 
     with DemoLoop(plan, on_progress=record, on_batch=comparison.observe, say=notify) as loop:

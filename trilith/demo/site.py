@@ -197,9 +197,9 @@ class Site:
             user[0] = next(self._one_time_users)
         places = self._rng.choice(_PLACES, _CANDIDATES, replace=False)
         items = self._taste.item_at(places, now_us)
-        context = {name: int(one[0]) for name, one in self._taste.context(user).items()}
+        context = {name: int(values[0]) for name, values in self._taste.context(user).items()}
         columns = self._taste.attributes(items)
-        rows = zip(*(one.tolist() for one in columns.values()), strict=True)
+        rows = zip(*(column.tolist() for column in columns.values()), strict=True)
         requested = [dict(zip(columns, row, strict=True)) for row in rows]
         began_s = self._clock.monotonic_s()
         response = self._client.predict(context, requested, places=SHOWN, event_ts_us=now_us)

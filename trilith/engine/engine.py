@@ -186,7 +186,9 @@ class Engine:
 
     def digest(self) -> str:
         """Return the hash that `trilith train --digest` prints for the same model."""
-        return xxhash.xxh3_128("".join(one.digest() for one in self.shards).encode()).hexdigest()
+        return xxhash.xxh3_128(
+            "".join(shard.digest() for shard in self.shards).encode()
+        ).hexdigest()
 
     def progress(self) -> RunProgress:
         """Return the model's counts and metrics, as at the end of a job's run."""
@@ -236,10 +238,10 @@ class Engine:
     ) -> list[Prepared] | None:
         """Return all batches, or None if they are too large to keep. Raises an error if the data is unusable."""
         kept, records = [], 0
-        for one in self.ledger.checked(batches):
+        for batch in self.ledger.checked(batches):
             between_batches()
-            kept.append(one)
-            records += max(one.batch.size, one.records.end - one.records.begin)
+            kept.append(batch)
+            records += max(batch.batch.size, batch.records.end - batch.records.begin)
             if records > _KEPT_RECORDS:
                 kept.clear()
         return kept if records <= _KEPT_RECORDS else None

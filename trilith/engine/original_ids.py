@@ -48,10 +48,10 @@ class OriginalIds:
         self._features = features
         self._shards: Any = client.shards
         self._client = client
-        self._own = [one for one in features.features if isinstance(one, ValueFeature)]
+        self._own = [feature for feature in features.features if isinstance(feature, ValueFeature)]
         self._buffered: list[pa.RecordBatch] = []
         self._rows = 0
-        self._new: dict[str, list[Any]] = {one.name: [] for one in self._own}
+        self._new: dict[str, list[Any]] = {feature.name: [] for feature in self._own}
 
     def add(self, records: pa.RecordBatch) -> None:
         """Remember the IDs of records that were trained on."""
@@ -94,10 +94,10 @@ class OriginalIds:
         identities = (fids & np.uint64(IDENTITY_MASK)).astype(np.int64)
         parts: list[Any] = []
         known: list[U64] = []
-        for one in self._own:
-            if one.slot == feature.slot and one.name in self.values:
-                parts.append(self.values[one.name])
-                known.append(self._fids(one, parts[-1]))
+        for other in self._own:
+            if other.slot == feature.slot and other.name in self.values:
+                parts.append(self.values[other.name])
+                known.append(self._fids(other, parts[-1]))
         left = ~np.isin(fids, np.concatenate([fids[:0], *known]))
         is_integer = identities < _LIKELY_A_HASH
         if left.any() and is_integer[left].mean() < 0.5:
@@ -121,9 +121,9 @@ class OriginalIds:
     def _unbuffer(self) -> None:
         buffered, self._buffered, self._rows = self._buffered, [], 0
         if self._features.computed:
-            buffered = [self._features.with_computed(one)[0] for one in buffered]
+            buffered = [self._features.with_computed(batch)[0] for batch in buffered]
         for feature in self._own if buffered else ():
-            parts = [one.column(feature.column) for one in buffered]
+            parts = [batch.column(feature.column) for batch in buffered]
             if any(part.type != parts[0].type for part in parts) or not _is_flat(feature, parts[0]):
                 parts = _alike([self._identified(feature, part)[1] for part in parts])
             whole: Any = pa.chunked_array(parts)
@@ -144,7 +144,9 @@ class OriginalIds:
         parts += [self.values[feature.name]] if feature.name in self.values else []
         values: Any = pa.chunked_array(_alike(parts)).unique()
         fids = self._fids(feature, values)
-        is_held = np.any([one.table(feature.table).contains(fids) for one in self._shards], axis=0)
+        is_held = np.any(
+            [shard.table(feature.table).contains(fids) for shard in self._shards], axis=0
+        )
         self.values[feature.name] = values.filter(pa.array(is_held))
 
     def _identified(self, feature: ValueFeature, column: Any) -> tuple[U64, Any]:

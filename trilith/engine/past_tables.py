@@ -37,8 +37,8 @@ class PastTables:
 
     def close(self) -> list[str]:
         """Take the offsets of all tables out of the shards, and return their partition names."""
-        first, *others = (one.positions() for one in self._shards)
-        if any(one != first for one in others):
+        first, *others = (shard.positions() for shard in self._shards)
+        if any(other != first for other in others):
             return []  # a batch has reached only some shards, and must be resumed
         names, positions = [name for name in first if name.startswith(TABLE_PREFIX)], Counter(first)
         for name in names:
@@ -56,11 +56,11 @@ class PastTables:
         length: The table's last offset. passes: The passes of one call. An unfinished call is completed.
         """
         offsets, done = self._offsets.pop(table, {}), 0
-        each = [_with_tables(one.positions(), {table: offsets}) for one in self._shards]
-        while all(one[name_in_pass(table, done)] >= length for one in each):
+        per_shard = [_with_tables(shard.positions(), {table: offsets}) for shard in self._shards]
+        while all(positions[name_in_pass(table, done)] >= length for positions in per_shard):
             done += 1
         calls = min(done // passes, _MOST_CALLS)
-        for shard, positions in zip(self._shards, each, strict=True):
+        for shard, positions in zip(self._shards, per_shard, strict=True):
             for number in range(calls * passes, done + 1) if calls < done // passes else ():
                 reused = positions.pop(name_in_pass(table, number), 0)
                 positions[name_in_pass(SUM, _UNUSED_PASS)] += reused

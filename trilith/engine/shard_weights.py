@@ -24,15 +24,19 @@ class ShardWeightSource:
     def __init__(self, shards: Sequence[Shard], client: RoutingClient) -> None:
         self._first, self._client = shards[0], client
         self._shards = shards
-        self._uncertain = {evidence_of(one.name): one.name for one in shards[0].spec.tables}
+        self._uncertain = {evidence_of(table.name): table.name for table in shards[0].spec.tables}
 
     def read(self, fids: Mapping[str, U64]) -> ModelWeights:
-        stored = {name: one for name, one in fids.items() if name not in self._uncertain}
+        stored = {
+            name: table_fids for name, table_fids in fids.items() if name not in self._uncertain
+        }
         pulled = self._client.begin_pull(stored, dense=True).result()
         rows = dict(pulled.rows)
         for name in fids.keys() - stored.keys():
-            each = [one.table(self._uncertain[name]).evidence(fids[name]) for one in self._shards]
-            rows[name] = np.sum(each, axis=0)[:, None]  # only one shard has each row
+            per_shard = [
+                shard.table(self._uncertain[name]).evidence(fids[name]) for shard in self._shards
+            ]
+            rows[name] = np.sum(per_shard, axis=0)[:, None]  # only one shard has each row
         shard = ShardVersion(0, 0, 0, self._first.trained.event_ts_us, 0)
         return ModelWeights(rows, pulled.dense, {}, ModelVersion("", (shard,)))
 

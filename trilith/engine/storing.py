@@ -84,11 +84,19 @@ def to_store(
         location = open_location(url)
         catalog = CheckpointCatalog(location)
         at, found = Cursor(catalog.newest_cursor().epoch + 1, store.generation), catalog.survey()
-        saves = {one.at: _records(one) for one in found.manifests.values() if _is_save(one)}
+        saves = {
+            manifest.at: _records(manifest)
+            for manifest in found.manifests.values()
+            if _is_save(manifest)
+        }
         if not overwrite and found.newest and _is_ahead(found.newest, engine, url, saves.values()):
             snapshot = f"replaced-{found.newest.at.epoch}"
             create_snapshot(catalog, snapshot, found.newest.at, now_us=clock.now_us())
-        store.begin(spec.shards, [ShardChain(one.shard, None, ()) for one in spec.shards], None)
+        store.begin(
+            spec.shards,
+            [ShardChain(shard_spec.shard, None, ()) for shard_spec in spec.shards],
+            None,
+        )
         headers, n_bytes = {}, 0
         rows = dict.fromkeys((table.name for table in spec.shards[0].tables), 0)
         for shard in engine.shards:
@@ -121,7 +129,7 @@ def _records(manifest: Manifest) -> int:
 
 def _is_save(manifest: Manifest) -> bool:
     """Return whether to_store() wrote this checkpoint. A job's checkpoint has more blocks or a base snapshot."""
-    return all(one.base is None and len(one.blocks) == 1 for one in manifest.shards)
+    return all(chain.base is None and len(chain.blocks) == 1 for chain in manifest.shards)
 
 
 def _is_ahead(newest: Manifest, engine: Engine, url: str, saves: Collection[int]) -> bool:

@@ -76,7 +76,9 @@ def feature_facts(plan: ModelSpec) -> list[FeatureFacts]:
         for table in plan.shards[0].tables
         for policy in table.slots
     }
-    features = [one for one in plan.examples.features.features if not isinstance(one, Statistic)]
+    features = [
+        feature for feature in plan.examples.features.features if not isinstance(feature, Statistic)
+    ]
     return [_feature_facts(feature, policies) for feature in features]
 
 
@@ -88,7 +90,7 @@ def table_facts(plan: ModelSpec) -> list[TableFacts]:
 
 
 def names_facts(plan: ModelSpec) -> str:
-    table = next((one for one in plan.shards[0].tables if name_tables_in([one.name])), None)
+    table = next((table for table in plan.shards[0].tables if name_tables_in([table.name])), None)
     if table is None:
         return "none are kept (keep_names)"
     named = ", ".join(feature.name for feature in plan.examples.named)
@@ -99,7 +101,8 @@ def names_facts(plan: ModelSpec) -> str:
 def recommender_facts(plan: ModelSpec) -> str:
     """Describe the memory of a recommender's state tables, or return "" for another model."""
     sizes = {
-        one.name: _table_facts(one, ()).bytes_per_million / 1e6 for one in plan.shards[0].tables
+        table.name: _table_facts(table, ()).bytes_per_million / 1e6
+        for table in plan.shards[0].tables
     }
     if NEIGHBORS not in sizes:
         return ""
@@ -128,7 +131,7 @@ def model_facts(plan: ModelSpec, model: ModelOptions) -> str:
     features = plan.examples.features
     if not model.predicts or model.has_layers or model.adds_evidence or features.pairs:
         return model.kind
-    has_numbers = any(one.reads == "number" for one in features.dense)
+    has_numbers = any(feature.reads == "number" for feature in features.dense)
     if features.statistics is None and not has_numbers:
         return model.kind
     what = "statistics" if features.statistics is not None else "numbers"

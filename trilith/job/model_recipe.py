@@ -127,19 +127,19 @@ def recipe_facts(recipe: ModelRecipe, mode: TrainingMode | None) -> dict[str, An
     shown = ("updates", "batch_size", "precision") if mode else ()
     of_mode = {name: getattr(mode, name) for name in shown}
     return {
-        name: {**to_builtins(one), "summary": _summary(one.value)}
-        for name, one in (structs.asdict(recipe) | of_mode).items()
-        if isinstance(one, Decision) and one.reason
+        name: {**to_builtins(decision), "summary": _summary(decision.value)}
+        for name, decision in (structs.asdict(recipe) | of_mode).items()
+        if isinstance(decision, Decision) and decision.reason
     }
 
 
 def recipe_text(facts: Mapping[str, Any]) -> str:
     """Format the result of recipe_facts() as indented lines."""
-    width = max((len(one["summary"]) for one in facts.values()), default=0)
+    width = max((len(fact["summary"]) for fact in facts.values()), default=0)
     return "\n".join(
-        f"  {name.replace('_', ' '):<13}{one['summary']:<{width}}  {one['reason']}"
-        + (f" ({one['key']})" if one["key"] else "")
-        for name, one in facts.items()
+        f"  {name.replace('_', ' '):<13}{fact['summary']:<{width}}  {fact['reason']}"
+        + (f" ({fact['key']})" if fact["key"] else "")
+        for name, fact in facts.items()
     )
 
 
@@ -147,5 +147,5 @@ def _summary(value: object) -> str:
     if isinstance(value, bool):
         return "on" if value else "off"
     if isinstance(value, dict):
-        return ", ".join(f"{name} {each}" for name, each in value.items())
+        return ", ".join(f"{name} {item}" for name, item in value.items())
     return "none" if value is None else str(value)

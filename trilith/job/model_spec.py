@@ -76,7 +76,9 @@ class ModelSpec:
     @staticmethod
     def of(spec: ModelSpec) -> ModelSpec:
         """Return only the model of a job's configuration, without its deployment or source."""
-        return ModelSpec(**{each.name: getattr(spec, each.name) for each in fields(ModelSpec)})
+        return ModelSpec(
+            **{spec_field.name: getattr(spec, spec_field.name) for spec_field in fields(ModelSpec)}
+        )
 
     @property
     def needs_local_shard(self) -> bool:

@@ -29,9 +29,9 @@ def shared_rows_budget(
     if plan.cluster.resources.shard.memory_bytes:
         return None
     spec, parts = plan.shards[0], plan.serve.parts
-    served = (one for one in spec.tables if one.is_served)
+    served = (table for table in spec.tables if table.is_served)
     # The mix of tables is unknown, so assume the one that is largest in a replica.
-    ratios = [ServingTable(one, spec.seed).row_bytes / row_bytes(one) for one in served]
+    ratios = [ServingTable(table, spec.seed).row_bytes / row_bytes(table) for table in served]
     budgets = []
     for memory_bytes, roles in machines:
         in_replicas = roles.count("replica") * max(ratios, default=0) * shards / parts
@@ -50,15 +50,22 @@ def check_replica_memory(
     if not needs.replica.memory_bytes or cluster.replicas == 0:
         return
     spec = plan.shards[0]
-    served = [(one, ServingTable(one, spec.seed).row_bytes) for one in spec.tables if one.is_served]
-    embeddings = [(one, each) for one, each in served if not one.is_state]
+    served = [
+        (table, ServingTable(table, spec.seed).row_bytes)
+        for table in spec.tables
+        if table.is_served
+    ]
+    embeddings = [(table, row_size) for table, row_size in served if not table.is_state]
     most = len(plan.shards) * sum(
-        (one.capacity_rows or math.inf) * each for one, each in embeddings
+        (table.capacity_rows or math.inf) * row_size for table, row_size in embeddings
     )
     if limit := spec.memory_bytes or rows_budget(needs.shard.memory_bytes or 0):
         # The mix of tables is unknown, so assume the one that is smallest in a replica.
-        most = min(most, *(cluster.shards * limit * each / row_bytes(one) for one, each in served))
-    now = sum(stored.get(one.name, 0) * each for one, each in served)
+        most = min(
+            most,
+            *(cluster.shards * limit * row_size / row_bytes(table) for table, row_size in served),
+        )
+    now = sum(stored.get(table.name, 0) * row_size for table, row_size in served)
     model = max(now, most if most < math.inf else 0)
 
     def room(parts: int) -> int:

@@ -152,10 +152,10 @@ def _without_encoders(plan: AnySpec) -> AnySpec:
     """Replace text-encoder features with plain vector features, so that warm-up loads no encoder."""
     spec = plan.examples.features
     features = tuple(
-        Vector(one.name, one.column, one.size, attribute_of=one.attribute_of)
-        if isinstance(one, EncodedText)
-        else one
-        for one in spec.features
+        Vector(feature.name, feature.column, feature.size, attribute_of=feature.attribute_of)
+        if isinstance(feature, EncodedText)
+        else feature
+        for feature in spec.features
     )
     if features == spec.features:
         return plan
@@ -163,11 +163,11 @@ def _without_encoders(plan: AnySpec) -> AnySpec:
 
 
 def _warm_up_metrics(spec: MetricsSpec) -> None:
-    one = ProgressiveMetrics(replace(spec, heads=(), group_by=(), impression_column=None))
+    metrics = ProgressiveMetrics(replace(spec, heads=(), group_by=(), impression_column=None))
     half = np.full(2, 0.5, np.float32)
     clicked, ids = np.array([0, 1], np.float32), np.zeros(2, np.uint64)
-    one.update(half, clicked, np.zeros(2, np.int64), records=np.zeros(2, np.int64), shown=ids)
-    ProgressiveMetrics(one.spec).merge(one)
+    metrics.update(half, clicked, np.zeros(2, np.int64), records=np.zeros(2, np.int64), shown=ids)
+    ProgressiveMetrics(metrics.spec).merge(metrics)
 
 
 def warm_up_reading(plan: Plan) -> None:
@@ -255,8 +255,10 @@ def warm_up_learner(
             batch.labels[:] = 1  # a recommender only counts positive events
         if impressions is not None:
             batch = replace(batch, impressions=np.zeros_like(impressions.none(_ROWS)))
-        each, numbers = np.arange(_ROWS), np.zeros((_ROWS, counted_numbers))
-        seen = CountedExamples(batch, each, each, numbers=numbers if counted_numbers else None)
+        indexes, numbers = np.arange(_ROWS), np.zeros((_ROWS, counted_numbers))
+        seen = CountedExamples(
+            batch, indexes, indexes, numbers=numbers if counted_numbers else None
+        )
         prepared = Prepared(_no_records(), batch, seen=seen)
         learner.offer(Ready(prepared, lookups.build(batch)))
         learner.advance()

@@ -163,8 +163,8 @@ class _Masked:
             for number, field in enumerate(self._fields):
                 if field.table == table:
                     own = lookup.inverse[field.name]
-                    each = np.where(there[:, number, None], own[None, :], unknown)
-                    inverse[field.name] = each.reshape(-1)
+                    places = np.where(there[:, number, None], own[None, :], unknown)
+                    inverse[field.name] = places.reshape(-1)
             lookups[table] = Lookup(lookup.fids, lookup.counts, inverse)
         logits = self._model.forward(Inputs(batch, lookups, self._rows, self._inputs.dense))
         return logits.copy()
@@ -174,6 +174,6 @@ def _masked(column: FidColumn, slot: int, there: Bool) -> FidColumn:
     """Repeat one example's IDs once per entry of `there` (bool[k]), as unknown IDs for the False entries."""
     unknown = np.uint64(slot << IDENTITY_BITS | IDENTITY_MASK)
     fids = np.where(there[:, None], column.fids[None, :], unknown).reshape(-1)
-    each = len(column.fids)
-    offsets = None if column.offsets is None else np.arange(len(there) + 1, dtype=np.int64) * each
+    length = len(column.fids)
+    offsets = None if column.offsets is None else np.arange(len(there) + 1, dtype=np.int64) * length
     return FidColumn(fids, offsets)

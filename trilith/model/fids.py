@@ -140,7 +140,7 @@ def _text_fids(prefix: np.uint64, column: Column, missing: MissingTexts) -> U64:
     if others:
         rows = np.flatnonzero(other)
         texts: list[Any] = take(column, rows).to_pylist()
-        identities = [_identity(canonical_text(each)) for each in texts]
+        identities = [_identity(canonical_text(text)) for text in texts]
         fids[rows] = np.array(identities, np.uint64) | prefix
     return fids
 

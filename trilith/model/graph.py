@@ -79,7 +79,7 @@ class Graph:
 
     def input(self, name: str, dtype: type, *shape: int | str) -> Value:
         """Declare a graph input, unless it exists. `shape` excludes the batch axis."""
-        if all(one.name != name for one in self._graph.input):
+        if all(graph_input.name != name for graph_input in self._graph.input):
             self._graph.input.append(self._described(name, dtype, shape))
         return Value(self, name)
 
@@ -92,8 +92,8 @@ class Graph:
         """Inline another ONNX model of the same OPSET with the named inputs, and return its only output."""
         prefix = f"@{len(self._graph.node)}/"
         other = self._onnx.compose.add_prefix(self._onnx.load_from_string(model), prefix).graph
-        for one in other.input:
-            self._add("Identity", [inputs[one.name.removeprefix(prefix)]], one.name)
+        for graph_input in other.input:
+            self._add("Identity", [inputs[graph_input.name.removeprefix(prefix)]], graph_input.name)
         self._graph.initializer.extend(other.initializer)
         self._graph.node.extend(other.node)
         return Value(self, other.output[0].name)
@@ -113,7 +113,10 @@ class Graph:
         return bytes(model.SerializeToString())
 
     def _add(self, operator: str, inputs: Sequence[Any], name: str, **attributes: Any) -> None:
-        names = [one.name if isinstance(one, Value) else self._constant(one) for one in inputs]
+        names = [
+            operand.name if isinstance(operand, Value) else self._constant(operand)
+            for operand in inputs
+        ]
         self._graph.node.append(self._onnx.helper.make_node(operator, names, [name], **attributes))
 
     def _constant(self, value: Any) -> str:

@@ -80,8 +80,10 @@ class Pipeline:
             elif issubclass(kind, OffsetStage):
                 self.offsets.append(kind(spec))
             elif issubclass(kind, OutputStage):
-                for one in corrected:
-                    self.outputs.append(LabelStage(kind(spec), heads, one) if heads else kind(spec))
+                for label in corrected:
+                    self.outputs.append(
+                        LabelStage(kind(spec), heads, label) if heads else kind(spec)
+                    )
         # Training runs the floors apart from the other output stages, because the guard needs their input.
         self.floors = [stage for stage in self.outputs if stage.name == FloorStage.name]
         self.corrections = [stage for stage in self.outputs if stage not in self.floors]
@@ -92,7 +94,9 @@ class Pipeline:
         self._fast = getattr(self.core, "forward_candidates", None)
         unweighted = [name for stage in self.inputs for name in stage.unweighted]
         self._unweighted = np.flatnonzero([name in unweighted for name in layout.numbers])
-        self._linear = {f"{one}.{LINEAR}" if heads else LINEAR for one in corrected if unweighted}
+        self._linear = {
+            f"{label}.{LINEAR}" if heads else LINEAR for label in corrected if unweighted
+        }
         self._base_rate = BaseRate(spec.loss, spec.initial_bias)
         self._shift = np.float32(spec.shift)
         self._pending: SavedForward[tuple[F32, dict[str, F32]]] = SavedForward()

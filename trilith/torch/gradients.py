@@ -117,12 +117,12 @@ class Accumulator:
             device = handle.device
             clear_grad(handle)
         self._read_grad()
-        lookups = [one for one in self._finished if one is not None]
+        lookups = [lookup for lookup in self._finished if lookup is not None]
         self._dropped_in_eval |= len(lookups) < len(self._finished)
         self._finished = []
         if not lookups:
             return
-        total = self._aligned(summed([one[:3] for one in lookups]))
+        total = self._aligned(summed([lookup[:3] for lookup in lookups]))
         for hook in list(self.hooks.values()):
             if (changed := hook(torch.from_numpy(total.grads))) is not None:
                 total.grads[:] = _rows(changed)
@@ -235,8 +235,14 @@ def _is_nonzero(grads: F32) -> bool:
 
 
 def _tables(optimizer: torch.optim.Optimizer) -> dict[Accumulator, dict[str, Any]]:
-    pairs = ((one, group) for group in optimizer.param_groups for one in group["params"])
-    return {one.table_gradient: group for one, group in pairs if hasattr(one, "table_gradient")}
+    pairs = (
+        (parameter, group) for group in optimizer.param_groups for parameter in group["params"]
+    )
+    return {
+        parameter.table_gradient: group
+        for parameter, group in pairs
+        if hasattr(parameter, "table_gradient")
+    }
 
 
 @torch.compiler.disable  # type: ignore[untyped-decorator]
@@ -252,7 +258,7 @@ def _schedule_step(optimizer: Any, *_: Any) -> None:
 @functools.cache
 def _steps_in_base_class(kind: Any) -> bool:
     """If a class overrides the step of a built-in optimizer, make that step update the class's tables."""
-    base = next(one for one in kind.__mro__ if one.__module__.startswith("torch.optim."))
+    base = next(cls for cls in kind.__mro__ if cls.__module__.startswith("torch.optim."))
     if base is torch.optim.Optimizer or inspect.unwrap(kind.step) is inspect.unwrap(base.step):
         return False
 
@@ -274,7 +280,7 @@ def _before_step(optimizer: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) 
     def step(*closure_args: Any, **closure_kwargs: Any) -> Any:
         loss = closure(*closure_args, **closure_kwargs) if callable(closure) else None
         # Validate all tables before changing one.
-        steps = {one: one.prepare_step(optimizer, g) for one, g in _tables(optimizer).items()}
+        steps = {table: table.prepare_step(optimizer, g) for table, g in _tables(optimizer).items()}
         for accumulator, prepared in steps.items():
             accumulator.step(prepared)
         return loss

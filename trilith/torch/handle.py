@@ -56,7 +56,9 @@ class Handle(torch.nn.Parameter):
                 raise unsupported(f"{name} on its parameter")
             elif name not in ("to", "cpu", "float") or func(*args, **kwargs) is not first:
                 try:
-                    return func(*_read(args), **{key: _read(one) for key, one in kwargs.items()})
+                    return func(
+                        *_read(args), **{key: _read(value) for key, value in kwargs.items()}
+                    )
                 except RuntimeError as error:
                     raise unsupported(f"this {name} on its parameter ({error})") from error
             return first
@@ -65,7 +67,7 @@ class Handle(torch.nn.Parameter):
 def _read(value: Any) -> Any:
     """Replace each handle with a copy of its embeddings. Adding the handle lets its hook detect a penalty."""
     if type(value) is not Handle:
-        return [_read(one) for one in value] if type(value) in (list, tuple) else value
+        return [_read(item) for item in value] if type(value) in (list, tuple) else value
     accumulator = value.table_gradient
     rows = accumulator.watched(torch.from_numpy(accumulator.storage.state()["weights"]).to(value))
     return rows + value if value.requires_grad and torch.is_grad_enabled() else rows

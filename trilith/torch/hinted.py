@@ -62,7 +62,9 @@ def summed(parts: Sequence[tuple[U64, I64, F32]]) -> Total:
 
 def merged(first: Total, second: Total) -> Total:
     """Return the sum of two totals."""
-    counts = summed([(*one[:2], one.counts[:, None].astype(np.float32)) for one in (first, second)])
+    counts = summed(
+        [(*part[:2], part.counts[:, None].astype(np.float32)) for part in (first, second)]
+    )
     return summed([first[:3], second[:3]])._replace(counts=counts.grads[:, 0].astype(np.uint32))
 
 

@@ -53,10 +53,11 @@ def parse_ids(ids: Any) -> Ids:
         types = set(map(type, values))
         if torch.Tensor in types:  # the elements of a tensor, from list() or a loop
             values = [
-                one.item() if torch.is_tensor(one) and not one.ndim else one for one in values
+                value.item() if torch.is_tensor(value) and not value.ndim else value
+                for value in values
             ]
             types = set(map(type, values))
-        if all(issubclass(one, (str, bytes)) for one in types):
+        if all(issubclass(kind, (str, bytes)) for kind in types):
             return _from_strings(values, array.shape)
         array = _as_integers(values, types).reshape(array.shape)
     if array.dtype.kind not in "iu":
@@ -81,13 +82,13 @@ def common_type(known: IdType | None, new: IdType | None) -> IdType | None:
 
 def _from_strings(values: list[str | bytes], shape: tuple[int, ...]) -> Ids:
     strings = [v.decode("utf-8", "surrogateescape") if isinstance(v, bytes) else v for v in values]
-    keys = [xxh3_64_intdigest(one.encode("utf-8", "surrogatepass")) for one in strings]
+    keys = [xxh3_64_intdigest(string.encode("utf-8", "surrogatepass")) for string in strings]
     return Ids(np.array(keys, np.uint64), shape, "string", dict(zip(keys, strings, strict=True)))
 
 
 def _as_integers(values: list[Any], types: set[type]) -> np.ndarray[Any, Any]:
-    if not all(issubclass(one, (int, np.integer)) and one is not bool for one in types):
-        found = ", ".join(sorted(one.__name__ for one in types))
+    if not all(issubclass(kind, (int, np.integer)) and kind is not bool for kind in types):
+        found = ", ".join(sorted(kind.__name__ for kind in types))
         raise TypeError(
             f"IDs must be all integers or all strings, in lists of equal length, but got {found}; "
             "replace missing IDs with padding_idx, and pass bags of different sizes with offsets"

@@ -151,8 +151,8 @@ class Guard:
     def _raise(self, number: int, found: tuple[Alarm, ...]) -> None:
         if found:
             is_harmless = all(
-                one.figure in OF_SERVED or (one.figure == RATE and one.value < one.usual)
-                for one in found
+                alarm.figure in OF_SERVED or (alarm.figure == RATE and alarm.value < alarm.usual)
+                for alarm in found
             )
             self.has_bad_data = not is_harmless or (bool(self.alarms) and self.has_bad_data)
             self.alarms, self._alarmed = found, number
@@ -178,9 +178,9 @@ class Guard:
         change[:, ~metrics.rises] = np.minimum(change[:, ~metrics.rises], 0.0)
         change[:, ~metrics.falls] = np.maximum(change[:, ~metrics.falls], 0.0)
         # Compare with the nearest baseline.
-        each = np.where(np.isnan(change), np.inf, np.abs(change))
-        nearest = np.take_along_axis(usual, each.argmin(axis=0)[None], axis=0)[0]
-        away = each.min(axis=0)
+        magnitudes = np.where(np.isnan(change), np.inf, np.abs(change))
+        nearest = np.take_along_axis(usual, magnitudes.argmin(axis=0)[None], axis=0)[0]
+        away = magnitudes.min(axis=0)
         away[np.isinf(away)] = 0.0
         # With few visitors, one of them may have sent most examples.
         visitors = max(self._visitors(seen), 1.0)

@@ -182,13 +182,13 @@ class StreamObserver:
         waiting, self._waiting, self._n_waiting = self._waiting, [], 0
         if not waiting:
             return
-        windows = np.concatenate([one.windows for one in waiting])
-        fids = np.concatenate([one.fids for one in waiting], axis=1)
-        dense = np.concatenate([one.dense for one in waiting])
-        labels = np.concatenate([one.labels for one in waiting]).astype(np.float64)
-        predictions = np.concatenate([one.predictions for one in waiting]).astype(np.float64)
+        windows = np.concatenate([batch.windows for batch in waiting])
+        fids = np.concatenate([batch.fids for batch in waiting], axis=1)
+        dense = np.concatenate([batch.dense for batch in waiting])
+        labels = np.concatenate([batch.labels for batch in waiting]).astype(np.float64)
+        predictions = np.concatenate([batch.predictions for batch in waiting]).astype(np.float64)
         known = np.isfinite(labels) & np.isfinite(predictions)
-        served = np.concatenate([one.served for one in waiting]).astype(np.float64)
+        served = np.concatenate([batch.served for batch in waiting]).astype(np.float64)
         is_served = np.isfinite(labels) & np.isfinite(served)
         is_new = self._known_ids.record(fids)
         remembers = self._clock_us - self._since_us >= self._memory_us
@@ -307,8 +307,8 @@ def _first_of(column: FidColumn, step: slice) -> U64:
 
 def _norm(gradients: Mapping[str, F32]) -> float:
     flat = (
-        one.reshape(-1)
-        for name, one in gradients.items()
+        gradient.reshape(-1)
+        for name, gradient in gradients.items()
         if name.partition(":")[0] not in _STATISTICS and not name.startswith((_OF_LABELS, BUFFER))
     )
-    return float(np.sqrt(sum(float(one @ one) for one in flat)))
+    return float(np.sqrt(sum(float(gradient @ gradient) for gradient in flat)))

@@ -53,8 +53,8 @@ class Overdispersion:
             season = _SEASON * (examples + 2 * middle + oldest) / 4
             squares = min(max(away**2 - season**2, 0.0), _MOST * median * by_chance)
             means = [
-                one + _WEIGHT * (new - one)
-                for one, new in zip(means, (squares, by_chance), strict=True)
+                mean + _WEIGHT * (new - mean)
+                for mean, new in zip(means, (squares, by_chance), strict=True)
             ]
         self.state = np.array([median, windows, *means])
 

@@ -113,8 +113,8 @@ class RateGuard:
     def _often(self, window: _Counted) -> float:
         """Return log(example rate / usual maximum), or 0 if the rate is not significantly too high."""
         examples = most = 0.0
-        for one in (window, *reversed(self._windows)):
-            examples, most = examples + one.examples, most + one.most
+        for recent in (window, *reversed(self._windows)):
+            examples, most = examples + recent.examples, most + recent.most
             if examples < most:
                 return 0.0
             if examples - most >= _LEAST_BEYOND * self.clump:
@@ -124,8 +124,8 @@ class RateGuard:
     def _rarely(self, window: _Counted) -> float:
         """Return log(usual minimum / example rate), or 0 if the rate is not significantly too low."""
         examples = fewest = 0.0
-        for one in (window, *reversed(self._windows)):
-            examples, fewest = examples + one.examples, fewest + one.fewest
+        for recent in (window, *reversed(self._windows)):
+            examples, fewest = examples + recent.examples, fewest + recent.fewest
             if fewest >= _LEAST_MISSING * self.clump:
                 return max(0.0, float(np.log((fewest + 1) / (examples + 1))))
         return 0.0

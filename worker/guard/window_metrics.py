@@ -234,7 +234,7 @@ def describe_anomaly(name: str, value: float, usual: float) -> str:
     """Describe an anomalous metric and its usual value."""
     kind, _, column = name.partition(" of ")
     if kind in _SHARES:
-        value, usual = (float(share_of(np.array(one))) for one in (value, usual))
+        value, usual = (float(share_of(np.array(number))) for number in (value, usual))
     elif kind == "mean":
         value, usual = float(np.sinh(value)), float(np.sinh(usual))
     elif kind in ("calibration", "served calibration", "gradient"):

@@ -68,19 +68,22 @@ class GuardWindows:
         end = clock_us // self._window_us
         if self._next is None:
             # Skip the first window, which began before the job did.
-            self._next = 1 + min(one.first for one in self._sources.values())
+            self._next = 1 + min(source.first for source in self._sources.values())
         if (end - self._next) * self._window_us > _LONGEST_GAP_US:
             self._next = end
         # Skip windows that the workers passed too quickly to observe.
-        known = (min([one.first, *one.windows]) for one in self._sources.values())
+        known = (min([source.first, *source.windows]) for source in self._sources.values())
         self._next = max(self._next, min(known))
         while self._next < end:
             number, self._next = self._next, self._next + 1
-            if any(number in one.windows or one.first <= number for one in self._sources.values()):
+            if any(
+                number in source.windows or source.first <= number
+                for source in self._sources.values()
+            ):
                 yield number, self._sum(number)
-        for key, one in list(self._sources.items()):
-            one.windows = {n: seen for n, seen in one.windows.items() if n >= self._next}
-            if not one.windows and key not in live:
+        for key, source in list(self._sources.items()):
+            source.windows = {n: seen for n, seen in source.windows.items() if n >= self._next}
+            if not source.windows and key not in live:
                 del self._sources[key]
 
     def open(self, live: Collection[Hashable]) -> tuple[int, Observation, float] | None:
@@ -94,15 +97,15 @@ class GuardWindows:
     def _clock_us(self, live: Collection[Hashable]) -> int | None:
         """Return the watermark: the event time up to which all observations are complete."""
         clocks = [
-            one.clock_us + one.quiet_us
-            for key, one in self._sources.items()
-            if key in live and one.clock_us
+            source.clock_us + source.quiet_us
+            for key, source in self._sources.items()
+            if key in live and source.clock_us
         ]
         return max(min(clocks), max(clocks) - self._window_us) if clocks else None
 
     def _sum(self, number: int) -> Observation:
         found = Observation.empty(self._columns)
-        for one in self._sources.values():
-            if number in one.windows:
-                found = found.plus(one.windows[number])
+        for source in self._sources.values():
+            if number in source.windows:
+                found = found.plus(source.windows[number])
         return found

@@ -177,15 +177,16 @@ def _added(own: Columns, other: Columns) -> Columns:
 
 def _mean_auc(own: Columns, other: Columns) -> F64:
     is_exact = all(
-        one["weight"].max() < _EXACT_WEIGHT and not _is_weighted(one) for one in (own, other)
+        windows["weight"].max() < _EXACT_WEIGHT and not _is_weighted(windows)
+        for windows in (own, other)
     )
     total: Any = 0.0
     all_pairs: Any = 0
-    for one in (own, other):
-        is_known = ~np.isnan(one["auc"])
-        positive = np.where(is_known, one["positive_weight"], 0)
-        pairs = positive.astype(np.float64 if is_exact else object) * (one["weight"] - positive)
-        total = total + np.where(is_known, one["auc"], 0.0) * pairs.astype(np.float64)
+    for windows in (own, other):
+        is_known = ~np.isnan(windows["auc"])
+        positive = np.where(is_known, windows["positive_weight"], 0)
+        pairs = positive.astype(np.float64 if is_exact else object) * (windows["weight"] - positive)
+        total = total + np.where(is_known, windows["auc"], 0.0) * pairs.astype(np.float64)
         all_pairs = all_pairs + pairs
     divisor = all_pairs.astype(np.float64)
     mean: F64 = np.divide(total, divisor, out=np.full(len(total), np.nan), where=divisor != 0)

@@ -46,7 +46,10 @@ def underperformance(
     total, recent = metrics.totals(), []
     for window in reversed(metrics.latest_windows(_MOST_WINDOWS)):
         recent.append(window)
-        if len(recent) >= _LEAST_WINDOWS and sum(one.examples for one in recent) >= _LEAST_EXAMPLES:
+        if (
+            len(recent) >= _LEAST_WINDOWS
+            and sum(window.examples for window in recent) >= _LEAST_EXAMPLES
+        ):
             break
     # If there are too few windows, as in a stream without event times, use the total.
     found = together(recent) if len(recent) >= _LEAST_WINDOWS else total

@@ -99,15 +99,15 @@ class Earnings:
             cells = period[rows] * sums[0].size + (part * SHAPE[1] + kind) * GROUPS + column[rows]
             sums += np.bincount(cells, weights[rows], sums.size).reshape(sums.shape)
         if not self.spec.names_items or ITEM not in records.schema.names:
-            return [Traffic(one) for one in sums]
+            return [Traffic(totals) for totals in sums]
         items = column_fids(np.uint64(0), identifiers(records[ITEM])[0])
         self.catalog.add(items)
         is_ranked &= records[ITEM].is_valid().to_numpy(zero_copy_only=False)
         items, period = items[is_ranked], period[is_ranked]
         firsts = [items[period == number] for number in range(len(sums))]
         return [
-            combined([Traffic(one, own, np.ones(len(own)))], _MOST_ITEMS)
-            for one, own in zip(sums, firsts, strict=True)
+            combined([Traffic(totals, own, np.ones(len(own)))], _MOST_ITEMS)
+            for totals, own in zip(sums, firsts, strict=True)
         ]
 
     def _firsts(self, keys: U64, position: F64, is_impression: Bool) -> Bool:
@@ -136,8 +136,8 @@ class Earnings:
 
     def _add(self, periods: Iterable[tuple[int, Traffic]]) -> None:
         every, parts = [*self._periods.items(), *periods], defaultdict(list)
-        for start, (_, one) in zip(self._starts([at for at, _ in every]), every, strict=True):
-            parts[start].append(one)
+        for start, (_, period) in zip(self._starts([at for at, _ in every]), every, strict=True):
+            parts[start].append(period)
         self._periods = {
             start: some[0] if len(some) == 1 else combined(some, _MOST_ITEMS)
             for start, some in sorted(parts.items())
@@ -156,17 +156,17 @@ class Earnings:
         if not complete or not self.spec.pending_s:
             return found
         ended = sum(start <= found[-1][0] - self.spec.pending_s for start, _ in found[1:])
-        requests = [one.requests for _, one in found]
+        requests = [period.requests for _, period in found]
         return found[:ended] if sum(requests[:ended]) > sum(requests[ended:]) else found
 
     def recent(self, *, complete: bool = False, clicks: float = -np.inf) -> Traffic:
         """Return the traffic of the latest periods, going back until it has this many clicks."""
         periods, requests, found = self.periods(complete=complete), 0, []
-        for start, one in reversed(periods):
+        for start, period in reversed(periods):
             if requests >= _RECENT_REQUESTS and clicks <= 0 and start < periods[-1][0] - _RECENT_S:
                 break
-            found.append(one)
-            requests, clicks = requests + one.requests, clicks - one.clicks
+            found.append(period)
+            requests, clicks = requests + period.requests, clicks - period.clicks
         return combined(found)
 
     def metrics(self) -> dict[str, float | None]:
@@ -196,7 +196,9 @@ class Earnings:
 
     def to_dict(self) -> dict[str, Any]:
         """Return the entries that the state of ProgressiveMetrics has for a closed loop."""
-        periods = {str(at): [part.tobytes() for part in one] for at, one in self._periods.items()}
+        periods = {
+            str(at): [part.tobytes() for part in period] for at, period in self._periods.items()
+        }
         own = {"label": self.spec.label, "catalog": self.catalog.to_bytes(), "periods": periods}
         reach = {"reach": self.reach.to_dict()} if self.reach else {}
         return {"earnings": {**own, **reach}, "latest_requests": self._saved.tobytes()}

@@ -85,7 +85,7 @@ class FreshnessMetrics:
 
     def summary(self) -> Freshness:
         live, frozen = (total.summary() for total in self._totals)
-        windows = [each.summaries() for each in self._windows]
+        windows = [windows.summaries() for windows in self._windows]
         return Freshness(
             self._frozen_s, live, frozen, tuple(zip(*windows, strict=True)) if windows else ()
         )

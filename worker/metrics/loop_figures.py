@@ -48,7 +48,7 @@ def source_counts(metrics: Mapping[str, float | None]) -> list[tuple[str, float,
         for key, impressions in metrics.items()
         if (name := key.removeprefix("loop_impressions_from_")) != key
     ]
-    return sorted(found, key=lambda one: (-one[1], one[0]))
+    return sorted(found, key=lambda pair: (-pair[1], pair[0]))
 
 
 def source_rows(metrics: Mapping[str, float | None]) -> list[tuple[str, str, str, str]]:

@@ -92,7 +92,7 @@ class Popularity:
 
     def aucs(self) -> tuple[float | None, ...]:
         """Return the AUC of each popularity score (recent clicks, recent CTR) over all examples so far."""
-        return tuple(binned_auc(*one)[0] for one in self._histogram)
+        return tuple(binned_auc(*counts)[0] for counts in self._histogram)
 
     def merge(self, other: Popularity) -> None:
         self._histogram += other._histogram
@@ -176,9 +176,9 @@ class Popularity:
         """Drop the least clicked items from the click count table, until it is at most half full."""
         rows = self._rows[: self._known]
         both = [rows] if not len(self._before) else [rows, self._before[: self._known]]
-        now = max(int(one[0, LAST]) for one in both)
-        clicks = sum(one[:, _CLICKS].sum(axis=1) * _is_recent(one, now) for one in both)
-        views = sum(one[:, _VIEWS].sum(axis=1) * _is_recent(one, now) for one in both)
+        now = max(int(rows[0, LAST]) for rows in both)
+        clicks = sum(rows[:, _CLICKS].sum(axis=1) * _is_recent(rows, now) for rows in both)
+        views = sum(rows[:, _VIEWS].sum(axis=1) * _is_recent(rows, now) for rows in both)
         keys = self._keys[: self._known]
         order = np.lexsort((keys[1:], -views[1:].astype(np.int64), -clicks[1:].astype(np.int64)))
         kept = np.append(0, order[: _CAPACITY // 2] + 1)

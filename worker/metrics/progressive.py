@@ -219,7 +219,7 @@ class ProgressiveMetrics:
     def windows_at_training(self) -> list[WindowSummary]:
         """Return the windows as scored just before training, which is comparable between served and other models."""
         own = [] if self._at_training is None else self._at_training.summaries()
-        return list({one.begin_us: one for one in (*self.windows(), *own)}.values())
+        return list({window.begin_us: window for window in (*self.windows(), *own)}.values())
 
     @property
     def served_share(self) -> float:
@@ -464,5 +464,5 @@ class ProgressiveMetrics:
 def carried_state(state: Mapping[str, Any]) -> dict[str, Any]:
     """Extract the popularity baseline's click counts and a loop's latest request IDs from a saved metrics state."""
     found = {name: state[name] for name in ("popularity", "latest_requests") if name in state}
-    others = {name: carried_state(each) for name, each in state.get("others", {}).items()}
+    others = {name: carried_state(other) for name, other in state.get("others", {}).items()}
     return {**found, "others": others} if others else found

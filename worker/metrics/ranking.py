@@ -309,5 +309,5 @@ class RankingMetrics:
             ndcg=ndcgs / SUM_UNIT / clicked if clicked else None,
             mrr=reciprocal_ranks / SUM_UNIT / clicked if clicked else None,
             k=self._k,
-            others=tuple(each / SUM_UNIT / compared if compared else None for each in others),
+            others=tuple(total / SUM_UNIT / compared if compared else None for total in others),
         )

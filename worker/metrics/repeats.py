@@ -36,7 +36,7 @@ class Repeats:
 
     def __init__(self, saved: Sequence[bytes] | None = None) -> None:
         zero, other = saved or (b"", b"")
-        self._samples = [np.frombuffer(one, np.uint64).reshape(2, -1) for one in (zero, other)]
+        self._samples = [np.frombuffer(raw, np.uint64).reshape(2, -1) for raw in (zero, other)]
 
     def add(self, hashes: U64, labels: F32) -> None:
         # The labels 0 and 1 share a salt, so that a row with both labels has one hash.
@@ -63,10 +63,10 @@ class Repeats:
 
         of_all_rows: Report only copies of the whole data, whose counts have a common divisor.
         """
-        each = [one for one in self._samples if one.size] or self._samples
-        each = sorted(each, key=lambda one: (one.size, -int(one[0].max(initial=0))))
-        (hashes, counts), (other_hashes, others) = each[0], each[-1]
-        if len(counts) < _LEAST_OF_CLASS or sum(one.shape[1] for one in each) < _LEAST:
+        samples = [sample for sample in self._samples if sample.size] or self._samples
+        samples = sorted(samples, key=lambda sample: (sample.size, -int(sample[0].max(initial=0))))
+        (hashes, counts), (other_hashes, others) = samples[0], samples[-1]
+        if len(counts) < _LEAST_OF_CLASS or sum(sample.shape[1] for sample in samples) < _LEAST:
             return False
         if of_all_rows:
             return bool(np.gcd.reduce(np.append(counts, others)) > 1)
@@ -80,10 +80,10 @@ class Repeats:
             # Independent events have rows^2 k <= fewer more (k + 1), apart from sampling error.
             is_peak = rows**2 * k > 3 * (fewer + 2) * (more + 2) * (k + 1)
             # A row that was observed k times with different labels is no copy.
-            observed = np.count_nonzero(counts[own] + others[other] == k) * (len(each) > 1)
+            observed = np.count_nonzero(counts[own] + others[other] == k) * (len(samples) > 1)
             if is_peak and rows >= max(_LEAST_OF_CLASS, len(counts) / 8, 20 * int(observed)):
                 return True
         return False
 
     def to_bytes(self) -> list[bytes]:
-        return [one.tobytes() for one in self._samples]
+        return [sample.tobytes() for sample in self._samples]

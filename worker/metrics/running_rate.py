@@ -34,7 +34,7 @@ class RunningRate:
 
     def add(self, predictions: F32, labels: F32, weights: F32, slates: I64, binary: bool) -> None:
         """Add valid examples with positive weights, in stream order. All arrays have shape [n]."""
-        p, y, w = (one.astype(np.float64) for one in (predictions, labels, weights))
+        p, y, w = (array.astype(np.float64) for array in (predictions, labels, weights))
         add_running_rate(p, y, w, slates.astype(np.int64), int(binary), self._state, self._sums)
 
     def losses(self) -> MeanLosses:

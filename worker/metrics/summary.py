@@ -224,9 +224,10 @@ def together(parts: Sequence[MetricSummary]) -> MetricSummary:
     numbers = [(part.weight, part.errors) for part in parts if part.errors is not None]
     examples = sum(part.examples for part in parts)
     if numbers:
-        weight = math.fsum(each for each, _ in numbers)
+        weight = math.fsum(part_weight for part_weight, _ in numbers)
         means = (
-            math.fsum(each * getattr(errors, field.name) for each, errors in numbers) / weight
+            math.fsum(part_weight * getattr(errors, field.name) for part_weight, errors in numbers)
+            / weight
             for field in fields(NumberErrors)
         )
         labels = math.fsum(part.positive_weight for part in parts)
@@ -238,8 +239,8 @@ def together(parts: Sequence[MetricSummary]) -> MetricSummary:
         for part in parts
         if part.auc is not None
     ]
-    pairs = sum(each for _, each in known)
-    auc = sum(value * each for value, each in known) / pairs if pairs else None
+    pairs = sum(count for _, count in known)
+    auc = sum(value * count for value, count in known) / pairs if pairs else None
     return summarize(
         examples=examples,
         positives=positives,

@@ -79,9 +79,9 @@ class SettledSums(NamedTuple):
 
     def plus(self, other: SettledSums) -> SettledSums:
         """Return the combined sums of two groups of examples. The AUC is approximated by a weighted mean."""
-        for one, rest in ((self, other), (other, self)):
+        for sums, rest in ((self, other), (other, self)):
             if not rest.examples:
-                return one
+                return sums
         return SettledSums(
             examples=self.examples + other.examples,
             positives=self.positives + other.positives,
@@ -95,12 +95,12 @@ class SettledSums(NamedTuple):
 
     def _mean_auc(self, other: SettledSums) -> float | None:
         known = [
-            (one.auc, one.positive_weight * (one.weight - one.positive_weight))
-            for one in (self, other)
-            if one.auc is not None
+            (sums.auc, sums.positive_weight * (sums.weight - sums.positive_weight))
+            for sums in (self, other)
+            if sums.auc is not None
         ]
-        pairs = sum(each for _, each in known)
-        return sum(auc * each for auc, each in known) / pairs if pairs else None
+        pairs = sum(pairs for _, pairs in known)
+        return sum(auc * pairs for auc, pairs in known) / pairs if pairs else None
 
 
 class ScoreSums:

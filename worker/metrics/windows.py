@@ -40,7 +40,7 @@ class _Window:
             return
         if weights is not None or self._weights:
             known = len(self._weights)
-            self._weights += [np.full(len(each), WEIGHT_ONE) for each in self._labels[known:]]
+            self._weights += [np.full(len(labels), WEIGHT_ONE) for labels in self._labels[known:]]
             self._weights.append(np.full(len(labels), WEIGHT_ONE) if weights is None else weights)
         self._scores.append(scores)
         self._labels.append(labels)
@@ -64,8 +64,8 @@ class _Window:
         if other._scores is None:
             self._drop_scores()
         weights: Sequence[I64 | None] = other._weights or [None] * len(other._labels)
-        for each in zip(other._scores or [], other._labels, weights, strict=True):
-            self._keep(*each)
+        for part in zip(other._scores or [], other._labels, weights, strict=True):
+            self._keep(*part)
 
     def to_dict(self) -> dict[str, Any]:
         state: dict[str, Any] = {"sums": self.sums.to_dict()}
@@ -86,7 +86,7 @@ class _Window:
         weights = None
         if "weights" in state:
             weights = np.frombuffer(state["weights"], "<i8").astype(np.int64)
-        lengths = {len(each) for each in (scores, labels, weights) if each is not None}
+        lengths = {len(arrays) for arrays in (scores, labels, weights) if arrays is not None}
         if lengths != {int(self.sums.examples[0])}:
             raise MetricsError("invalid metrics state: a window lacks some of its scores")
         if len(scores):

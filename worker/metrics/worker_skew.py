@@ -23,7 +23,10 @@ class WorkerSkew(NamedTuple):
     def of(shards: Sequence[ShardStatus]) -> WorkerSkew:
         """Return the worst values among the shards."""
         return WorkerSkew(
-            *(max((getattr(one, name) for one in shards), default=0) for name in WorkerSkew._fields)
+            *(
+                max((getattr(shard, name) for shard in shards), default=0)
+                for name in WorkerSkew._fields
+            )
         )
 
     def shown(self) -> list[tuple[str, str]]:

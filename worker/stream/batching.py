@@ -180,9 +180,9 @@ def examples_before(piece: MicroBatch, sizes: Sizes | None) -> I64 | F64:
     count = piece.end - piece.begin
     if sizes is None:
         return np.arange(count + 1)
-    each = np.full(count + 1, sizes.of_skipped)
-    each[0], before_first = 0, piece.begin - 1
-    each[[one.place - before_first for one in piece.invalid_records]] = 1
+    counts = np.full(count + 1, sizes.of_skipped)
+    counts[0], before_first = 0, piece.begin - 1
+    counts[[record.place - before_first for record in piece.invalid_records]] = 1
     of_records = sizes.of_records
-    each[piece.places - before_first] = 1 if of_records is None else of_records(piece.columns)
-    return np.cumsum(each, out=each)
+    counts[piece.places - before_first] = 1 if of_records is None else of_records(piece.columns)
+    return np.cumsum(counts, out=counts)

@@ -146,9 +146,12 @@ class Counting:
         order = at.argsort(kind="stable")
         if has_tail and self.is_stepwise:  # one step on the whole tail would overshoot
             order = order[at[order] < offsets[-1] + 1]
-        each = shares * np.array([first, (counts - first) / np.maximum(repeats, 1)])
+        weighted = shares * np.array([first, (counts - first) / np.maximum(repeats, 1)])
         scored = counts / max(counts.max() / LARGEST_COUNT, 1)
-        values, weights = np.array([scored, each[0]], np.float32), each[1].astype(np.float32)
+        values, weights = (
+            np.array([scored, weighted[0]], np.float32),
+            weighted[1].astype(np.float32),
+        )
         last = np.minimum(at[order].astype(int), offsets[-1])
         return offsets, values, replace(batch, weights=weights), rows[order], last
 

@@ -80,7 +80,9 @@ class Arrivals(NamedTuple):
     @property
     def labels(self) -> int:
         """The number of offsets that the batch covers in the partitions of labels."""
-        return sum(one.end - one.begin for one in self.spans if pass_of(one.partition) == LABELS)
+        return sum(
+            span.end - span.begin for span in self.spans if pass_of(span.partition) == LABELS
+        )
 
     def rows_of(self, places: I64) -> I64:
         return np.searchsorted(self.places, places)
@@ -138,7 +140,7 @@ class DelayedReader(StreamReader):
             if self._folder is not None:
                 self._folder.set_ends(name, self._ends[name])
         first = {label: self._ends[name][0] for label, name in labels.items()}
-        states = [{**each, **{n: each.get(n) or first[n] for n in first}} for each in states]
+        states = [{**state, **{n: state.get(n) or first[n] for n in first}} for state in states]
         start = place + sum(offset for name, offset in at.items() if pass_of(name) == LABELS)
         # On a tie, a label comes before the records that are shown at that time.
         stream = super().read([*labels, *partitions], states, place=start, only_uneven=only_uneven)
@@ -152,7 +154,7 @@ class DelayedReader(StreamReader):
     def _ranks(
         self, partitions: Sequence[str], states: Sequence[Mapping[str, int]]
     ) -> dict[str, int] | None:
-        own = [{name: at for name, at in each.items() if not pass_of(name)} for each in states]
+        own = [{name: at for name, at in state.items() if not pass_of(name)} for state in states]
         ranks = super()._ranks([*map(name_in_source, partitions)], own)
         return ranks and {name: ranks[name_in_source(name)] for name in partitions}
 
@@ -262,7 +264,7 @@ class DelayedReader(StreamReader):
     @cached_property
     def _last_time_us(self) -> int:
         chunks = super()._timed(self._last_partition, 0, limit=None)
-        return max((int(one.keys.max(initial=0)) for one in chunks), default=0)
+        return max((int(chunk.keys.max(initial=0)) for chunk in chunks), default=0)
 
 
 def _fresh_until(held: MicroBatch, size: int) -> int:

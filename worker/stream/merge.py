@@ -73,7 +73,7 @@ def merged(
         most_open = len(feeds)
     waiting = sorted(
         (_Reading(rank, feed) for rank, feed in enumerate(feeds)),
-        key=lambda one: (one.feed.earliest, one.rank),
+        key=lambda reading: (reading.feed.earliest, reading.rank),
         reverse=True,
     )
     active: list[_Reading] = []
@@ -88,7 +88,7 @@ def merged(
                 logger.error("%s; continuing with the other partitions", failure)
                 if on_broken is not None:
                     on_broken(failure)
-            ready = [one for one in active if not one.is_quiet]
+            ready = [reading for reading in active if not reading.is_quiet]
             if not ready and waiting:
                 active.append(waiting.pop())
                 continue
@@ -98,7 +98,7 @@ def merged(
                     if not wait():
                         return
                 continue
-            limit = min((int(one.keys[-1]), one.rank) for one in ready)
+            limit = min((int(reading.keys[-1]), reading.rank) for reading in ready)
             if waiting and (waiting[-1].feed.earliest, waiting[-1].rank) < limit:
                 # Merge up to the next partition's earliest time, then open that partition.
                 limit = (waiting[-1].feed.earliest, waiting[-1].rank)
@@ -109,8 +109,8 @@ def merged(
                 place = piece.end
                 yield piece
     finally:
-        for one in active:
-            one.close()
+        for reading in active:
+            reading.close()
     if failures:
         raise failures[0] if len(failures) == 1 else BrokenPartitionsError(failures)
 
@@ -120,16 +120,16 @@ def _filled(
 ) -> list[_Reading]:
     """Refill the partitions' empty read buffers, and return the partitions that have not ended."""
     budget = max(1, waiting_records // max(1, len(active) - most_open))
-    room = most_open - sum(one.is_open for one in active)
+    room = most_open - sum(reading.is_open for reading in active)
     filled = []
-    for one in active:
-        was_open = one.is_open
+    for reading in active:
+        was_open = reading.is_open
         try:
-            if one.fill(None if was_open or room > 0 else budget):
-                filled.append(one)
+            if reading.fill(None if was_open or room > 0 else budget):
+                filled.append(reading)
         except SourceError as error:
             failures.append(error)
-        room -= one.is_open - was_open
+        room -= reading.is_open - was_open
     return filled
 
 
@@ -210,9 +210,13 @@ class _Reading:
 
 def _piece(parts: Sequence[tuple[_Reading, int]], place: int) -> MicroBatch:
     parts = sorted(parts, key=lambda part: part[0].rank)
-    offsets = tuple(one.position for one, _ in parts)
-    keys = np.concatenate([one.keys[:count] for one, count in parts]) if len(parts) > 1 else None
-    taken = [one.take(count) for one, count in parts]
+    offsets = tuple(reading.position for reading, _ in parts)
+    keys = (
+        np.concatenate([reading.keys[:count] for reading, count in parts])
+        if len(parts) > 1
+        else None
+    )
+    taken = [reading.take(count) for reading, count in parts]
     if keys is None:
         return _alone(taken[0], place)
     order = np.argsort(keys, kind="stable")

@@ -237,8 +237,8 @@ def _whole(
             for _, part in raw.split_every(batch_size):
                 yield part, _prepared(part, examples, clock, unique)
         else:
-            for one in whole.split_every(batch_size):
-                yield raw, one
+            for piece in whole.split_every(batch_size):
+                yield raw, piece
 
 
 def _prepared_together(
@@ -349,7 +349,9 @@ def _only_labeled(prepared: Prepared, arrivals: Arrivals) -> Prepared:
     records = replace(
         records.only(rows),
         invalid_records=[
-            one for one in records.invalid_records if pass_of(one.record.partition) != LABELS
+            invalid
+            for invalid in records.invalid_records
+            if pass_of(invalid.record.partition) != LABELS
         ],
         skipped=max(0, records.skipped - arrivals.labels + int(arrivals.is_labeled.sum())),
     )
@@ -376,24 +378,26 @@ def _without_updates(
     examples: ExampleSpec,
 ) -> tuple[MicroBatch, Sequence[BadRow], _Described | None]:
     """Take the valid catalog updates out of the rows that are no examples. Also return the other bad rows."""
-    rows = np.array([one.row for one in bad])
+    rows = np.array([bad_row.row for bad_row in bad])
     if SHOWN_AT in records.columns.schema.names:
         rows = rows[~is_labeled(records.columns)[rows]]
     rows = rows[rule.matches(records.only(rows).columns)] if len(rows) else rows
     if not len(rows):
         return records, bad, None
     found = examples.assemble_updates(records.only(rows).columns, event_ts_us[rows])
-    reasons = {one.row: one for one in bad}
-    reasons |= {int(rows[one.row]): one for one in found.bad_rows}
-    rows = np.delete(rows, [one.row for one in found.bad_rows])
+    reasons = {bad_row.row: bad_row for bad_row in bad}
+    reasons |= {int(rows[bad_row.row]): bad_row for bad_row in found.bad_rows}
+    rows = np.delete(rows, [bad_row.row for bad_row in found.bad_rows])
     own, left = records.only(rows), np.delete(np.arange(len(records.places)), rows)
     for row in rows.tolist():
         del reasons[row]
-    bad = [replace(one, row=int(np.searchsorted(left, row))) for row, one in reasons.items()]
+    bad = [
+        replace(bad_row, row=int(np.searchsorted(left, row))) for row, bad_row in reasons.items()
+    ]
     if not len(rows):
         return records, bad, None
     features, items, names = examples.features, {}, None
-    for item in (one for one in examples.named if one.name == features.recommended):
+    for item in (feature for feature in examples.named if feature.name == features.recommended):
         names = id_texts([item], own.columns, features.missing)
         items[item.table] = names.fids
     views = np.zeros(len(rows), np.bool_)
@@ -413,7 +417,7 @@ def _without_outside_events(
     records: MicroBatch, bad: Sequence[BadRow], rule: UpdateRule | None
 ) -> tuple[MicroBatch, Sequence[BadRow]]:
     """Skip the bad rows that only a feed can use. Invalid catalog updates stay among the bad rows."""
-    rows = np.array([one.row for one in bad])
+    rows = np.array([bad_row.row for bad_row in bad])
     rows = np.sort(rows[counted_as(records.columns, OUTSIDE)[rows]])
     if rule is not None and len(rows):
         rows = rows[~rule.matches(records.only(rows).columns)]

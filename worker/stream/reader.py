@@ -159,7 +159,7 @@ class StreamReader:
         """
         failures: list[SourceError] = []
         ranks = self._ranks(partitions, states)
-        at = oldest([{name: each.get(name, 0) for name in partitions} for each in states] or [{}])
+        at = oldest([{name: state.get(name, 0) for name in partitions} for state in states] or [{}])
         at = {name: at.get(name, 0) for name in partitions}
         for limits in stages(partitions, states):
             reached = dict(at)
@@ -179,7 +179,9 @@ class StreamReader:
             with closing(
                 self._stage(at, limits=None, place=place, stop=stop, failures=failures)
             ) as rest:
-                yield from rest if ranks is None else (replace(one, ranks=ranks) for one in rest)
+                yield from (
+                    rest if ranks is None else (replace(batch, ranks=ranks) for batch in rest)
+                )
         elif live(self._source) is not None and self._on_broken is not None:
             # A broken partition does not end a live job, so it must not end a paused one either.
             while failures:
@@ -194,7 +196,7 @@ class StreamReader:
         if self._windows is None:
             return None
         listed = self._source.partitions()
-        gone = len({name for each in states for name in each}.difference(listed))
+        gone = len({name for state in states for name in state}.difference(listed))
         ranks = {name: rank for rank, name in enumerate(listed, gone + 1)}
         return {name: ranks.get(name, 1) for name in partitions}
 
@@ -353,9 +355,9 @@ def stages(partitions: Sequence[str], states: Sequence[Mapping[str, int]]) -> li
     Stopping there keeps a batch from crossing the offset that any shard has reached. If different shards are
     ahead in different stream partitions, the partitions are caught up one at a time.
     """
-    own = [{name: each.get(name, 0) for name in partitions} for each in states]
-    ordered = sorted(own, key=lambda each: sum(each.values()))
-    distinct = [each for i, each in enumerate(ordered) if i == 0 or each != ordered[i - 1]]
+    own = [{name: state.get(name, 0) for name in partitions} for state in states]
+    ordered = sorted(own, key=lambda state: sum(state.values()))
+    distinct = [state for i, state in enumerate(ordered) if i == 0 or state != ordered[i - 1]]
     if all(
         all(before[name] <= after[name] for name in partitions)
         for before, after in pairwise(distinct)
@@ -364,7 +366,7 @@ def stages(partitions: Sequence[str], states: Sequence[Mapping[str, int]]) -> li
     found = []
     at = oldest(own)
     for name in partitions:
-        for position in sorted({each[name] for each in own} - {at[name]}):
+        for position in sorted({state[name] for state in own} - {at[name]}):
             at = {**at, name: position}
             found.append(at)
     return found

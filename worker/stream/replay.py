@@ -79,7 +79,7 @@ def with_replays(
     replay = _Replay(spec, read)
     try:
         for prepared in stream:
-            earlier = [one for span in prepared.batch.spans for one in replay.beside(span)]
+            earlier = [batch for span in prepared.batch.spans for batch in replay.beside(span)]
             if not earlier or not prepared.batch.size:
                 yield prepared
                 continue

@@ -152,7 +152,7 @@ class SharedStream(Generic[T]):
         return True
 
     def _has_room(self, taken: int) -> bool:
-        slowest = min((each for each in self._taken if each is not None), default=taken)
+        slowest = min((count for count in self._taken if count is not None), default=taken)
         return taken - slowest < self._most_ahead
 
     def _make(self) -> None:

@@ -67,7 +67,9 @@ def _without(records: MicroBatch, skips: Skips) -> MicroBatch:
         event_ts_us=records.event_ts_us[kept],
         slates=records.slates_at(kept),
         invalid_records=[
-            one for one in records.invalid_records if not dropped[one.place - records.begin]
+            invalid
+            for invalid in records.invalid_records
+            if not dropped[invalid.place - records.begin]
         ],
         skipped=records.skipped + int(np.count_nonzero(dropped)),
     )

@@ -61,7 +61,7 @@ def onnx_files(job: Path, location: Location, manifest: Manifest) -> dict[str, b
 
 def _pair_keys(pairs: PairCounts, file: str) -> dict[str, Any]:
     members = [
-        [one._asdict() | {"salt": getattr(one, "salt", None)} for one in key]
+        [member._asdict() | {"salt": getattr(member, "salt", None)} for member in key]
         for key in ((), *pairs.counted)
     ]
     keys = [*zip(pairs.key_rules.prefixes.tolist(), members, strict=True)]
@@ -84,13 +84,15 @@ def _inputs(plan: ModelSpec, width: int, files: dict[str, str]) -> dict[str, Any
         "predictions": plan.examples.answers,
         "width": width,
         "ids": {
-            one.name: {"kind": one.kind, **one.identity(), **asdict(field)}
-            for one, field in zip(spec.with_fids, spec.layout.fields, strict=True)
+            feature.name: {"kind": feature.kind, **feature.identity(), **asdict(field)}
+            for feature, field in zip(spec.with_fids, spec.layout.fields, strict=True)
         },
-        "numbers": {one.name: {"kind": one.kind, **one.identity()} for one in spec.dense},
+        "numbers": {
+            feature.name: {"kind": feature.kind, **feature.identity()} for feature in spec.dense
+        },
         "pairs": spec.pairs and _pair_keys(spec.pairs, files[spec.pairs.table]),
         "held": spec.held,
-        "computed": [one.name for one in spec.computed],
+        "computed": [feature.name for feature in spec.computed],
         "missing": [*map(canonical_text, spec.missing.texts)],
         "missing_numbers": [*spec.missing.texts, *spec.missing.in_numbers],
         "seed": shard.seed,
@@ -100,7 +102,7 @@ def _inputs(plan: ModelSpec, width: int, files: dict[str, str]) -> dict[str, Any
                 "served_as": table.served_as,
                 **asdict(table.initializer),
                 "slots_with_admission": [
-                    one.slot for one in table.slots if one.admission != AdmitAll()
+                    policy.slot for policy in table.slots if policy.admission != AdmitAll()
                 ],
             }
             for table in shard.tables

@@ -150,7 +150,9 @@ class _StatisticsFile:
         fids = rows.fids[alive]
         found = decode_counters(rule, rows.weights[alive], described.features, now_s)
         slots = fids >> np.uint64(_SLOT_BITS)
-        titles = {one.slot: one.name for one in described.features or ()} | _SHARED_SLOTS
+        titles = {
+            feature.slot: feature.name for feature in described.features or ()
+        } | _SHARED_SLOTS
         last = dict(zip(found.outcomes, found.last_s.T, strict=True))
         columns: dict[str, Any] = {
             "fid": pa.array(fids),
@@ -220,7 +222,7 @@ def _rows(
     fids: U64 = rows.fids[alive]
     slots = fids >> np.uint64(_SLOT_BITS)
     features = manifest.description.features or ()
-    titles = {one.slot: one.name for one in features if table in (one.table, PAIRS)}
+    titles = {feature.slot: feature.name for feature in features if table in (feature.table, PAIRS)}
     titles.update(_SHARED_SLOTS.items())
     known, codes = np.unique(slots, return_inverse=True)
     named: Any = pa.array([titles.get(slot) for slot in known.tolist()], pa.string())
@@ -264,7 +266,8 @@ def _description(
         "created_us": manifest.created_us,
         "seed": described.seed,
         "features": [
-            {**asdict(one), "settings": dict(one.settings)} for one in described.features or ()
+            {**asdict(feature), "settings": dict(feature.settings)}
+            for feature in described.features or ()
         ],
         "tables": {
             name: {

@@ -201,7 +201,9 @@ class OfflineStore:
             raise NoCheckpointError(f"store {self.location.url} has no checkpoint to name yet")
         create_snapshot(catalog, name, chosen.at, now_us=self.clock.now_us())
         return next(
-            checkpoint_of(one, name) for one in catalog.checkpoints() if one.at == chosen.at
+            checkpoint_of(checkpoint, name)
+            for checkpoint in catalog.checkpoints()
+            if checkpoint.at == chosen.at
         )
 
     def delete_snapshot(self, name: str, *, dry_run: bool) -> SnapshotDeletion:

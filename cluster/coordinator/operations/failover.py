@@ -97,9 +97,9 @@ def _let_catch_up(coordinator: Coordinator, shard: int, requested: WaitReporter)
     epoch = coordinator.checkpoints.seal()
     by_s = job.clock.monotonic_s() + _CAUGHT_UP_S
     while job.clock.monotonic_s() < by_s:
-        found = [one.status for one in coordinator.leadership.candidates(shard)]
+        found = [candidate.status for candidate in coordinator.leadership.candidates(shard)]
         standbys = [status for status in found if status.role == "following"]
-        if any(one.cursor and one.cursor.epoch >= epoch for one in standbys):
+        if any(standby.cursor and standby.cursor.epoch >= epoch for standby in standbys):
             return True
         if not standbys:
             return False

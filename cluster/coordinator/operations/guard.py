@@ -151,9 +151,9 @@ class PublishingGuard:
         wanted = {**job.publishing.others, job.plan.name: at}
         obeyed = [
             model.checkpoint is not None and model.checkpoint == wanted.get(model.name)
-            for one in job.members.replicas(HEARD_WITHIN_S)
-            for model in one.models.models
-            if one.status.ready and model.name in (job.plan.name, one.models.live)
+            for replica in job.members.replicas(HEARD_WITHIN_S)
+            for model in replica.models.models
+            if replica.status.ready and model.name in (job.plan.name, replica.models.live)
         ]
         return at.epoch if at is not None and obeyed and all(obeyed) else 0
 
@@ -270,7 +270,9 @@ class PublishingGuard:
             skips = skips_since(store, target, present)
             report = roll_back(coordinator, good.epoch, skips)
         skipped = sum(
-            end - begin for one in skips.keys() - {EVENT_TIME} for begin, end in skips[one]
+            end - begin
+            for partition in skips.keys() - {EVENT_TIME}
+            for begin, end in skips[partition]
         )
         self._report(
             "rolled_back",

@@ -85,7 +85,7 @@ def _request_all(
             f"shard {missing[0]}", "the shard's leader is being replaced; try again shortly"
         )
     answers = job.fanout.each(
-        what, led, lambda _, one: ask(one.instance.port), _CALL_TIMEOUT_S, requested
+        what, led, lambda _, leader: ask(leader.instance.port), _CALL_TIMEOUT_S, requested
     )
     answers.raise_first()
     return [answers.results[shard] for shard in sorted(led)]
@@ -114,5 +114,5 @@ def _one_slot(parts: Sequence[InspectedSlot], rows: int, order: RowOrder) -> Ins
 
 
 def _seen(of: Callable[[Sequence[int]], int], seconds: Sequence[int | None]) -> int | None:
-    known = [one for one in seconds if one is not None]
+    known = [value for value in seconds if value is not None]
     return of(known) if known else None

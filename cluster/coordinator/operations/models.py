@@ -36,21 +36,23 @@ def list_models(coordinator: Coordinator, *, scored: bool = True) -> list[Served
     scores = model_scores(coordinator) if scored else {}
     found = []
     for name in sorted(choice.names, key=lambda name: name != choice.live):
-        statuses = [one for report in reports for one in report.models if one.name == name]
+        statuses = [model for report in reports for model in report.models if model.name == name]
         ready = [report for report in reports if _is_ready(report, name)]
         behind = [by for report in ready if (by := _behind_s(report, name)) is not None]
         label: Literal["live", "candidate"] = "live" if name == choice.live else "candidate"
-        faults = [choice.faults.get(name), *(one.fault for one in statuses)]
+        faults = [choice.faults.get(name), *(status.fault for status in statuses)]
         found.append(
             ServedModel(
                 name=name,
                 label=label,
                 share=_share(choice.record, name, label),
-                ready=sum(one.ready for one in statuses),
+                ready=sum(status.ready for status in statuses),
                 replicas=coordinator.job.fleet.replicas,
                 behind_s=max(behind, default=None),
-                age_s=max((one.staleness_s or 0.0 for one in statuses if one.ready), default=None),
-                answers=sum(one.answers for one in statuses),
+                age_s=max(
+                    (status.staleness_s or 0.0 for status in statuses if status.ready), default=None
+                ),
+                answers=sum(status.answers for status in statuses),
                 fault=next((fault for fault in faults if fault is not None), None),
                 score=scores.get(name),
                 trainer=_own_trainer(coordinator)
@@ -196,7 +198,7 @@ def promote(
     def have_switched() -> bool:
         requested.waits_for("every replica to switch")
         now = _reports(coordinator)
-        return all(one.version >= version and one.live in ("", name) for one in now)
+        return all(report.version >= version and report.live in ("", name) for report in now)
 
     requested.changes()
     if not members.wait_for(have_switched, _SWITCH_S):  # 4
@@ -209,14 +211,14 @@ def promote(
 def _reports(coordinator: Coordinator) -> list[ModelsReport]:
     absent = coordinator.job.fleet.absent()
     return [
-        one.models
-        for one in coordinator.job.members.replicas(HEARD_WITHIN_S)
-        if f"replica-{one.replica}" not in absent
+        replica.models
+        for replica in coordinator.job.members.replicas(HEARD_WITHIN_S)
+        if f"replica-{replica.replica}" not in absent
     ]
 
 
 def _status(report: ModelsReport, name: str) -> ModelStatus | None:
-    return next((one for one in report.models if one.name == name), None)
+    return next((model for model in report.models if model.name == name), None)
 
 
 def _is_ready(report: ModelsReport, name: str) -> bool:
@@ -226,7 +228,7 @@ def _is_ready(report: ModelsReport, name: str) -> bool:
 
 def _behind_s(report: ModelsReport, name: str) -> float | None:
     """Return the seconds of event time by which a model lags the freshest served model, or None if untrained."""
-    newest = {one.name: one.newest_event_ts_us for one in report.models if one.ready}
+    newest = {model.name: model.newest_event_ts_us for model in report.models if model.ready}
     return (max(newest.values()) - newest[name]) / 1e6 if newest[name] else None
 
 
@@ -240,8 +242,10 @@ def _check_ready(
     """Raise SpecError if the model is not ready to take all traffic."""
     ready = [report for report in reports if _is_ready(report, name)]
     if not reports or len(ready) < len(reports):
-        faults = [status.fault for one in reports if (status := _status(one, name)) is not None]
-        why = fault or next((each for each in faults if each is not None), None)
+        faults = [
+            status.fault for report in reports if (status := _status(report, name)) is not None
+        ]
+        why = fault or next((fault for fault in faults if fault is not None), None)
         raise SpecError(
             f"{name} is ready on {len(ready)} of {len(reports)} replicas"
             + (f": {why}" if why else "; it is still loading, so try again in a moment")

@@ -207,7 +207,7 @@ def _restored(
     instances: dict[int, ShardInstance] = {}
     for spec in specs:
         led = job.leaders.of(spec.shard)
-        found = [one.instance for one in leadership.candidates(spec.shard)]
+        found = [candidate.instance for candidate in leadership.candidates(spec.shard)]
         if not found:
             raise ShardUnavailableError(
                 f"shard {spec.shard} of {len(specs)}", "no process is running for this shard"
@@ -220,7 +220,9 @@ def _restored(
             shard: InstanceProcess(instance, instance.process)
             for shard, instance in instances.items()
         },
-        lambda shard, one: leadership.restore(one.instance, specs[shard], len(specs), manifest),
+        lambda shard, process: leadership.restore(
+            process.instance, specs[shard], len(specs), manifest
+        ),
         LOAD_S,
         requested,
         while_progressing("load"),
@@ -242,7 +244,7 @@ def _lead(
             shard: InstanceProcess(instance, instance.process)
             for shard, instance in enumerate(instances)
         },
-        lambda _, one: one.instance.port.lead(job.term, generation, epoch=epoch),
+        lambda _, process: process.instance.port.lead(job.term, generation, epoch=epoch),
         _LEAD_S,
         requested,
     )

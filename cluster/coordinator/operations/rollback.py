@@ -155,8 +155,8 @@ def _roll_back(
         generation=generation,
         positions=manifest.positions,
         skips=left_out,
-        rows_changed=sum(one.rows_changed for one in went),
-        rows_removed=sum(one.rows_removed for one in went),
+        rows_changed=sum(result.rows_changed for result in went),
+        rows_removed=sum(result.rows_removed for result in went),
         seconds=job.clock.monotonic_s() - began_s,
         learned_again=learned_again,
     )
@@ -213,8 +213,8 @@ def plan_rollback(coordinator: Coordinator, epoch: int, skips: Skips) -> Rollbac
         generation=job.store.generation + 1,
         positions=target.positions,
         skips=left_out,
-        rows_changed=sum(one.rows_changed for one in went),
-        rows_removed=sum(one.rows_removed for one in went),
+        rows_changed=sum(result.rows_changed for result in went),
+        rows_removed=sum(result.rows_removed for result in went),
         seconds=0.0,
         learned_again=difference(job.ownership.skips, left_out),
     )
@@ -259,7 +259,7 @@ def _on_leaders(
     if len(led) < job.shards:
         raise ShardUnavailableError("a shard", "its leader is being replaced")
     answers = job.fanout.each(
-        what, led, lambda _, one: do(one.instance.port), LOAD_S, requested, extend
+        what, led, lambda _, leader: do(leader.instance.port), LOAD_S, requested, extend
     )
     answers.raise_first()
     return list(answers.results.values())
@@ -273,7 +273,7 @@ def _save(
     requested: WaitReporter,
 ) -> Manifest:
     job, checkpoints = coordinator.job, coordinator.checkpoints
-    if not any(one.is_too_large for one in went):
+    if not any(result.is_too_large for result in went):
         return _commit(job, lambda: checkpoints.commit_all(worker=target.worker, skips=skips))
     requested.waits_for("new base snapshots to be written")
     manifest = _rewrite(job, target, skips)

@@ -227,7 +227,7 @@ class LocalFleet:
     @property
     def worker_error(self) -> BaseException | None:
         """The unreported exception that ended a worker's thread, or None."""
-        return next((one.error for one in self._workers if one.error is not None), None)
+        return next((worker.error for worker in self._workers if worker.error is not None), None)
 
     def start_replicas(self, coordinator: Coordinator) -> None:
         """Start the replicas and wait a limited time for their first weights. Raises ServerStartError."""

@@ -192,7 +192,11 @@ class WaitingProcess:
         catalog, held = CheckpointCatalog(self._location), self._record.held
         found = [] if held is None or held.checkpoint is None else [held.checkpoint]
         if is_held(self._location):  # earlier releases record a hold only by this snapshot
-            found += [one.manifest.at for one in catalog.snapshots() if one.name == LAST_GOOD]
+            found += [
+                snapshot.manifest.at
+                for snapshot in catalog.snapshots()
+                if snapshot.name == LAST_GOOD
+            ]
         at = min(found, key=age_order, default=None)
         if at is not None and at != self._held_at:
             self._held_at = None

@@ -189,11 +189,16 @@ def _machines(plan: JobConfig, shards: int) -> list[tuple[int, list[str]]]:
     placed = [group for group in placed if group.role != "shard" or int(group.number) < shards]
     return [
         (
-            int(sum(one["Resources"].get(name, 0) for name in ("memory", "object_store_memory"))),
-            [process.role for process in placed if process.node == one["NodeID"]],
+            int(
+                sum(
+                    node_info["Resources"].get(name, 0)
+                    for name in ("memory", "object_store_memory")
+                )
+            ),
+            [process.role for process in placed if process.node == node_info["NodeID"]],
         )
-        for one in ray.nodes()
-        if "memory" in one["Resources"]
+        for node_info in ray.nodes()
+        if "memory" in node_info["Resources"]
     ]
 
 

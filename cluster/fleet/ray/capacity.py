@@ -110,10 +110,10 @@ def free_without(groups: Collection[str]) -> dict[str, dict[str, float]]:
     return {
         node: {
             name: min(total - others[node][name], free[node].get(name, 0.0) + own[node][name])
-            for name, total in one["Resources"].items()
+            for name, total in node_info["Resources"].items()
         }
-        for one in ray.nodes()
-        if one["Alive"] and (node := one["NodeID"]) in free
+        for node_info in ray.nodes()
+        if node_info["Alive"] and (node := node_info["NodeID"]) in free
     }
 
 
@@ -144,7 +144,7 @@ def lacking(
         allowed = [node for node in left if only in (None, node)]
         for bundle in room.bundles:
             times, node = max(
-                ((times_fitting(left[one], bundle), one) for one in allowed), default=(0, "")
+                ((times_fitting(left[node], bundle), node) for node in allowed), default=(0, "")
             )
             if times < 1:
                 missing.append(room)

@@ -179,10 +179,13 @@ class ClusterRun:
     def _may_be_serving(self) -> bool:
         """Return whether any replica of this run may be serving requests."""
         try:
-            own = [one for one in find_replicas(self.job.name) if one.run == self._run]
+            own = [replica for replica in find_replicas(self.job.name) if replica.run == self._run]
         except RayError:  # the head is unreachable
             return True
-        return any(one.may_be_serving and (self.has_begun or one.state is not None) for one in own)
+        return any(
+            replica.may_be_serving and (self.has_begun or replica.state is not None)
+            for replica in own
+        )
 
     def _is_superseded(self) -> bool:
         """Return whether a newer run of the job has replaced this run or is replacing it."""
@@ -190,8 +193,8 @@ class ClusterRun:
         found = find_coordinator(name)
         if found is not None:
             return bool(actor_id(found) != actor_id(self._coordinator))
-        own = (one.state for one in find_replicas(name) if one.run == self._run)
-        return is_being_replaced(name) or any(one and one["is_behind"] for one in own)
+        own = (replica.state for replica in find_replicas(name) if replica.run == self._run)
+        return is_being_replaced(name) or any(state and state["is_behind"] for state in own)
 
     def _check_own(self) -> None:
         if self._is_superseded():

@@ -383,8 +383,10 @@ class CoordinatorActor:
         with coordinator.job.store.checkpoints("discovery").reading() as catalog:
             writer = AddressWriter(catalog.location)
         while not self._ended.is_set() and not coordinator.job.lifecycle.stopped.is_set():
-            replicas = (one.status for one in replica_heartbeats(coordinator.job))
-            writer.update([one.address for one in replicas if one.ready and one.address])
+            replicas = (heartbeat.status for heartbeat in replica_heartbeats(coordinator.job))
+            writer.update(
+                [replica.address for replica in replicas if replica.ready and replica.address]
+            )
             self._ended.wait(_POLL_S)
 
     def _notify(self, message: str) -> None:

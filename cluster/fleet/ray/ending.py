@@ -28,7 +28,7 @@ def end_all(
     job: str, clock: Clock, *, but: Sequence[FoundReplica] = (), keeps_events: bool = False
 ) -> None:
     """Kill a job's actors, except the replicas in `but`, and free their resources. Raises RunError."""
-    kept = {one.name for one in but} | ({events_name(job)} if keeps_events else set())
+    kept = {replica.name for replica in but} | ({events_name(job)} if keeps_events else set())
     until_s, pause = clock.monotonic_s() + _GONE_S, threading.Event()
     while names := [name for name in names_of(job) if name not in kept]:
         # The coordinator sorts first, which keeps it from recreating the others.
@@ -39,7 +39,7 @@ def end_all(
                 f"could not stop {', '.join(names)}; check their machines with: ray status"
             )
         pause.wait(_POLL_S)
-    last = max((one.number for one in but), default=-1)
+    last = max((replica.number for replica in but), default=-1)
     needed = {name for name, numbers in replica_groups(job).items() if numbers.start <= last}
     rooms = [name for name in groups_held(job) if name not in needed]
     release(job, rooms)
@@ -49,7 +49,11 @@ def end_all(
 
 def end_run(job: str, run: int, notify: Callable[[str], None], clock: Clock) -> None:
     """Kill one run of a job, sparing older replicas and their events service. Raises RunError."""
-    old = [one for one in find_replicas(job, but_run=run) if one.may_be_serving] if run else []
+    old = (
+        [replica for replica in find_replicas(job, but_run=run) if replica.may_be_serving]
+        if run
+        else []
+    )
     keeps_events = bool(old) and _takes_events(job)
     end_all(job, clock, but=old, keeps_events=keeps_events)
     if old:
@@ -63,7 +67,7 @@ def end_run(job: str, run: int, notify: Callable[[str], None], clock: Clock) -> 
 
 def end_surplus(job: str, workers: int, replicas: int, clock: Clock) -> None:
     """Drain the replicas and kill the workers beyond these numbers, and free their resources."""
-    retire([one for one in find_replicas(job) if one.number >= replicas])
+    retire([replica for replica in find_replicas(job) if replica.number >= replicas])
     prefix = member_name(job, "worker-")
     # A worker and its group have the same name, and either may exist without the other.
     of_workers = {name for name in groups_held(job) + names_of(job) if name.startswith(prefix)}

@@ -66,7 +66,7 @@ def find_place(plan: JobConfig, timeout_s: float) -> EventsPlace:
     needs, here = plan.cluster.resources.events, ray.get_runtime_context().get_node_id()
     written_s = _written(_alive(), str(plan.streams), max(timeout_s, PROBE_S))
     chosen = latest(written_s, here) or _with_room(needs, here, timeout_s)
-    [node] = [one for one in _alive() if one["NodeID"] == chosen]
+    [node] = [node for node in _alive() if node["NodeID"] == chosen]
     offered = node["Resources"]
     if any(offered.get(name, 0.0) < amount for name, amount in needs.bundle().items()):
         raise RunError(
@@ -90,7 +90,7 @@ def _address(events: EventsServiceSection | None, node: Mapping[str, Any]) -> st
     if events is None:
         return None
     host = host_of(events.listen)
-    if is_loopback(host) and len({one["NodeManagerAddress"] for one in _alive()}) > 1:
+    if is_loopback(host) and len({node["NodeManagerAddress"] for node in _alive()}) > 1:
         raise RunError(
             f"events.listen is {events.listen}, which is reachable only from {node_name(node)}, but the "
             "job's processes may run on any machine; listen on 0.0.0.0 and set events.tokens"

@@ -106,10 +106,15 @@ def recorded_exits() -> dict[ActorProcess, tuple[str, str]]:
     try:
         table = state._connect_and_get_accessor().get_worker_table()  # noqa: SLF001
         # PIDs are reused, so the latest process with each PID counts.
-        records = sorted(map(record.FromString, table), key=lambda one: one.start_time_ms)
-        latest = {ActorProcess(one.worker_address.node_id.hex(), one.pid): one for one in records}
-        ended = ((process, one) for process, one in latest.items() if not one.is_alive)
-        return {process: (kinds.Name(one.exit_type), one.exit_detail) for process, one in ended}
+        records = sorted(map(record.FromString, table), key=lambda record: record.start_time_ms)
+        latest = {
+            ActorProcess(record.worker_address.node_id.hex(), record.pid): record
+            for record in records
+        }
+        ended = ((process, record) for process, record in latest.items() if not record.is_alive)
+        return {
+            process: (kinds.Name(record.exit_type), record.exit_detail) for process, record in ended
+        }
     except AttributeError:
         _report("worker table", _WITHOUT_CAUSE)
         return {}

@@ -193,7 +193,7 @@ class _Launch:
             self.step("stopping the old run, except for its replicas")
             old = hand_over(plan.name, self.notify)  # 2
             end_all(plan.name, self.clock, but=old)
-            run = max((one.run + 1 for one in old), default=0)
+            run = max((replica.run + 1 for replica in old), default=0)
             return self._begin(plan, nodes, events, run=run)  # 3
 
     def _look_around(self, plan: JobConfig) -> tuple[int, EventsPlace | None]:
@@ -294,7 +294,7 @@ def _clear(job: str, notify: Callable[[str], None], clock: Clock) -> None:
     from trilith.cluster.fleet.ray.old_replicas import find_replicas, retire
 
     end(coordinator_name(job))  # it would recreate the replicas
-    if serving := [one for one in find_replicas(job) if one.may_be_serving]:
+    if serving := [replica for replica in find_replicas(job) if replica.may_be_serving]:
         notify(
             f"stopping {len(serving)} old replica(s); with --replace they would keep serving until "
             "the new ones are ready"

@@ -67,16 +67,22 @@ def find_replicas(job: str, *, but_run: int | None = None) -> list[FoundReplica]
 
 def leave_behind(replicas: Sequence[FoundReplica]) -> None:
     """Tell replicas to stop sending heartbeats and keep their current weights."""
-    _answers({one.name: one.handle.stay_behind.remote() for one in replicas}, _CALL_TIMEOUT_S)
+    _answers(
+        {replica.name: replica.handle.stay_behind.remote() for replica in replicas}, _CALL_TIMEOUT_S
+    )
 
 
 def retire(replicas: Sequence[FoundReplica]) -> None:
     """Stop replicas gracefully and in parallel, then kill their actors."""
-    limits_s = [one.state["stop_s"] for one in replicas if one.state is not None]
-    stopping = {one.name: one.handle.stop.remote() for one in replicas if one.state is not None}
+    limits_s = [replica.state["stop_s"] for replica in replicas if replica.state is not None]
+    stopping = {
+        replica.name: replica.handle.stop.remote()
+        for replica in replicas
+        if replica.state is not None
+    }
     _answers(stopping, max(limits_s, default=0.0))
-    for one in replicas:
-        end(one.name)
+    for replica in replicas:
+        end(replica.name)
 
 
 class TakeOver:
@@ -122,8 +128,10 @@ class TakeOver:
         late_s = self._clock.monotonic_s() + job.plan.cluster.start_timeout_s
         reported: set[int] = set()
         while not self._closed.wait(_POLL_S):
-            heard = {one.replica: one.status for one in replica_heartbeats(job)}
-            serving = {number for number, one in heard.items() if one.ready and one.address}
+            heard = {heartbeat.replica: heartbeat.status for heartbeat in replica_heartbeats(job)}
+            serving = {
+                number for number, status in heard.items() if status.ready and status.address
+            }
             missing = set(range(job.fleet.replicas)) - serving
             if not missing:
                 return

@@ -66,9 +66,11 @@ class PlacementRequest:
         return [self.needs.bundle() or dict(_NEXT_TO_NOTHING) for _ in range(self.processes)]
 
     def __str__(self) -> str:
-        each = " each" if self.processes > 1 else ""
+        suffix = " each" if self.processes > 1 else ""
         apart = ", on separate machines" if self.apart == "required" and self.processes > 1 else ""
-        return f"{self.what}: {self.processes} × {resources_text(self.needs.bundle())}{each}{apart}"
+        return (
+            f"{self.what}: {self.processes} × {resources_text(self.needs.bundle())}{suffix}{apart}"
+        )
 
 
 def coordinator_placement(job: str, plan: ClusterSection) -> PlacementRequest:
@@ -122,7 +124,7 @@ def replica_placements(
 def summarized(rooms: Sequence[PlacementRequest]) -> list[PlacementRequest]:
     """Merge the requests for the same kind of process, for messages."""
     kinds = (list(same) for _, same in groupby(rooms, key=lambda room: room.what))
-    return [replace(same[0], processes=sum(one.processes for one in same)) for same in kinds]
+    return [replace(same[0], processes=sum(room.processes for room in same)) for same in kinds]
 
 
 def replica_groups(job: str) -> dict[str, range]:

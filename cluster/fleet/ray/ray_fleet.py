@@ -167,7 +167,7 @@ class RayFleet:
     @property
     def replica_reports(self) -> list[ReplicaHeartbeat]:
         """The latest status that each live replica reported through its hello() method."""
-        return [one.greeting for one in self._replicas if one.process is not None]
+        return [replica.greeting for replica in self._replicas if replica.process is not None]
 
     def instances(self, shard: int) -> Sequence[ActorInstance]:
         instances = self._instances
@@ -262,7 +262,7 @@ class RayFleet:
 
     def absent(self) -> Mapping[str, str]:
         """Return why each failed actor is down. Actors that are starting for the first time are omitted."""
-        faults = ((one.name, self._watch.fault_of(one)) for one in self.members)
+        faults = ((member.name, self._watch.fault_of(member)) for member in self.members)
         return {name: fault for name, fault in faults if fault is not None}
 
     def nudge(self) -> None:
@@ -293,16 +293,22 @@ class RayFleet:
         self, members: Sequence[WatchedActor], deadline_s: float, requested: WaitReporter
     ) -> None:
         until_s, most_rows = self._clock.monotonic_s() + deadline_s, 0
-        while missing := [one for one in members if not _is_ready(one)]:
-            up = [one for one in members if one.process and one.name.startswith("replica-")]
-            if (rows := sum(one.greeting.status.rows for one in up)) > most_rows:  # still loading
+        while missing := [member for member in members if not _is_ready(member)]:
+            up = [
+                member
+                for member in members
+                if member.process and member.name.startswith("replica-")
+            ]
+            if (
+                rows := sum(member.greeting.status.rows for member in up)
+            ) > most_rows:  # still loading
                 until_s, most_rows = self._clock.monotonic_s() + deadline_s, rows
-            is_hopeless = self._watch.is_closed or any(one.is_broken for one in missing)
+            is_hopeless = self._watch.is_closed or any(member.is_broken for member in missing)
             if is_hopeless or self._clock.monotonic_s() >= until_s:
                 raise JobBusyError(
                     f"{_reported(missing)}; nothing was changed. Check the cluster and try again"
                 )
-            requested.waits_for(f"{', '.join(one.name for one in missing)} to start")
+            requested.waits_for(f"{', '.join(member.name for member in missing)} to start")
             threading.Event().wait(_ROUND_S)
 
     def _end_surplus(self) -> None:

@@ -86,7 +86,7 @@ def check(
     """
     call_s = max(_CALL_TIMEOUT_S, plan.cluster.hang_timeout_s)
     _check_coordinator(job.name, call_s)
-    old = [one for one in find_replicas(job.name) if one.may_be_serving]
+    old = [replica for replica in find_replicas(job.name) if replica.may_be_serving]
     why = _obstacle(plan, old) if old else None
     if why is not None:
         raise NotReplacedError(job.name, why)
@@ -126,7 +126,7 @@ def hand_over(job: str, notify: Callable[[str], None]) -> list[FoundReplica]:
             )
         elif ended:
             notify(f"the old run has ended after {ended['examples']:,} examples, all saved")
-    old = [one for one in find_replicas(job) if one.may_be_serving]
+    old = [replica for replica in find_replicas(job) if replica.may_be_serving]
     leave_behind(old)
     return old
 
@@ -154,7 +154,7 @@ def _obstacle(plan: JobConfig, old: Sequence[FoundReplica]) -> str | None:
     if not replicas:
         return f"the old run has replicas but the new run has none; add replicas, or {_WITH_A_GAP}"
     for key, new in (("parts", plan.serve.parts), ("processes", plan.serve.processes or 1)):
-        if max([new, *(one.state[key] for one in old if one.state is not None)]) > 1:
+        if max([new, *(replica.state[key] for replica in old if replica.state is not None)]) > 1:
             return (
                 f"replicas cannot be replaced if either run sets serve.{key} above 1; {_WITH_A_GAP}"
             )
@@ -187,7 +187,7 @@ def _check_room(
     missing = lacking(job_placements(job, plan.cluster, kept), beside, free)
     if not missing:
         return
-    has = "; ".join(resources_text(one) for one in free.values())
+    has = "; ".join(resources_text(resources) for resources in free.values())
     why = (
         f"even after the old run stops, there are no resources for {wanted_text(missing)} (free per "
         f"machine: {has})"

@@ -151,7 +151,7 @@ class Spreader:
         """Put each process on the machine with the fewest copies of it, and then on the emptiest."""
         left = {node: dict(amounts) for node, amounts in free.items()}
         copies = Counter(placed)
-        replicas = Counter(one.node for one in placed if one.role == "replica")
+        replicas = Counter(process.node for process in placed if process.role == "replica")
         chosen = []
         for room in rooms:
             allowed = set(left)

@@ -109,7 +109,9 @@ class RayTasks:
         attempts: list[_Attempt[R]] = []
         try:
             attempts.extend(self._start(task, 1, expected, 0.0) for task in tasks)
-            while running := [one.heartbeats for one in attempts if not one.last.is_last]:
+            while running := [
+                attempt.heartbeats for attempt in attempts if not attempt.last.is_last
+            ]:
                 if self._is_closed():
                     raise StoreUnavailableError(f"{tasks[0].action} was cancelled: the job ended")
                 ray.wait(running, timeout=_POLL_S)
@@ -121,7 +123,7 @@ class RayTasks:
                     except _LostError as error:
                         attempts[place] = self._retry(attempt, str(error), expected, now_s)
                 if on_written is not None:
-                    on_written(sum(one.last.written_bytes for one in attempts))
+                    on_written(sum(attempt.last.written_bytes for attempt in attempts))
         finally:
             for attempt in attempts:
                 _cancel(attempt)

@@ -164,7 +164,7 @@ class ActorWatcher:
     def remove(self, members: Sequence[WatchedActor]) -> None:
         """Stop supervising these actors, without killing them."""
         with self._changed:
-            self._members = [one for one in self._members if one not in members]
+            self._members = [member for member in self._members if member not in members]
             for member in members:
                 member.process = None  # its exit is then not reported
 
@@ -195,15 +195,17 @@ class ActorWatcher:
         """Wait until all these actors are up, and return those that are not."""
         with self._changed:
             self._changed.wait_for(
-                lambda: self.is_closed or all(one.process is not None for one in members), timeout_s
+                lambda: self.is_closed or all(member.process is not None for member in members),
+                timeout_s,
             )
-            return [one for one in members if one.process is None]
+            return [member for member in members if member.process is None]
 
     def wait_down(self, members: Sequence[WatchedActor], timeout_s: float) -> bool:
         """Wait until all these actors are down. Return False on timeout."""
         with self._changed:
             return self._changed.wait_for(
-                lambda: self.is_closed or all(one.process is None for one in members), timeout_s
+                lambda: self.is_closed or all(member.process is None for member in members),
+                timeout_s,
             )
 
     def _run(self) -> None:
@@ -223,10 +225,10 @@ class ActorWatcher:
         self._explain_exits(polled_s)
         self._find_begun(members, polled_s)
         self._silent = sum(
-            one.process is not None
-            and one.hello_call is not None
-            and polled_s - one.requested_s >= _LATE_S
-            for one in members
+            member.process is not None
+            and member.hello_call is not None
+            and polled_s - member.requested_s >= _LATE_S
+            for member in members
         )
         pulse_s = max(_PULSE_S, len(members) / _PULSES_PER_S)
         begin_s = max(_BEGIN_S, self._start_s)
@@ -294,7 +296,11 @@ class ActorWatcher:
         if not self._exited or polled_s - self._explained_s < _PULSE_S:
             return
         self._explained_s, exited = polled_s, self._exited
-        self._exited = {where: one for where, one in exited.items() if polled_s - one[1] < _CAUSE_S}
+        self._exited = {
+            where: exit_info
+            for where, exit_info in exited.items()
+            if polled_s - exit_info[1] < _CAUSE_S
+        }
         for where, cause in exit_causes(exited).items():
             member, _ = exited[where]
             self._exited.pop(where, None)
@@ -303,7 +309,9 @@ class ActorWatcher:
 
     def _find_begun(self, members: Sequence[WatchedActor], polled_s: float) -> None:
         """Find actors that Ray lists as running but that have never responded to this watcher."""
-        unheard = [one for one in members if one.process is None and one.hello_call is not None]
+        unheard = [
+            member for member in members if member.process is None and member.hello_call is not None
+        ]
         if not unheard or polled_s - self._requested_ray_s < _PULSE_S:
             return
         self._requested_ray_s = polled_s

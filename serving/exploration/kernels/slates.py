@@ -48,20 +48,20 @@ def fill_slate(
                 ties += int(logits[i] == logits[best])
         point = mix64(np.uint64(seed) + np.uint64(place + 1) * _GAMMA) / 2.0**64
         factor, floor = (1 - greedy_share - uniform_share) / total, uniform_share / (n - place)
-        one = top
+        pick = top
         for i in range(n):
             if chances[i] != _TAKEN:
                 chances[i] = chances[i] * factor + floor
                 if logits[i] == logits[best]:
                     chances[i] += greedy_share / ties
                 if point >= 0 and chances[i] > 0:
-                    one = i
+                    pick = i
                 point -= chances[i]
         if seed < 0:
-            one = chosen[place]
-        chosen[place], greedy[place] = one, one == best
-        out[place], out[k + place] = logits[one] + raised * deviations[one], logits[best]
-        out[2 * k + place], chances[one] = min(chances[one], 1.0), _TAKEN
+            pick = chosen[place]
+        chosen[place], greedy[place] = pick, pick == best
+        out[place], out[k + place] = logits[pick] + raised * deviations[pick], logits[best]
+        out[2 * k + place], chances[pick] = min(chances[pick], 1.0), _TAKEN
 
 
 @brief_kernel

@@ -28,19 +28,19 @@ COLUMNS = {
     "float category": ("categorical", (ITEM + 0.5).astype("category")),
     "cut": ("categorical", pd.cut(ITEM, 6)),
     "period": ("categorical", pd.Series(pd.PeriodIndex.from_ordinals(ITEM, freq="M"))),
-    "mixed": ("categorical", ITEM.map(lambda one: one if one % 3 else f"s{one}")),
-    "huge": ("categorical", ITEM.map(lambda one: int(one) - 2**70)),
-    "uuid": ("categorical", ITEM.map(lambda one: uuid.UUID(int=int(one)))),
+    "mixed": ("categorical", ITEM.map(lambda item: item if item % 3 else f"s{item}")),
+    "huge": ("categorical", ITEM.map(lambda item: int(item) - 2**70)),
+    "uuid": ("categorical", ITEM.map(lambda item: uuid.UUID(int=int(item)))),
     "time of day": ("categorical", ITEM.map(dt.time)),
     "duration": ("numeric", pd.to_timedelta(ITEM % 2, "ms")),
-    "list": ("multi_valued", ITEM.map(lambda one: [one, one + 2])),
-    "set": ("multi_valued", ITEM.map(lambda one: {one, one + 2})),
-    "vector": ("vector", ITEM.map(lambda one: np.array([one % 2, 0.1], np.float32))),
+    "list": ("multi_valued", ITEM.map(lambda item: [item, item + 2])),
+    "set": ("multi_valued", ITEM.map(lambda item: {item, item + 2})),
+    "vector": ("vector", ITEM.map(lambda item: np.array([item % 2, 0.1], np.float32))),
 }
 
 
 def kinds(model):
-    return {one["name"]: one["kind"] for one in model.settings["features"]}
+    return {feature["name"]: feature["kind"] for feature in model.settings["features"]}
 
 
 @pytest.mark.parametrize("name", COLUMNS)

@@ -54,8 +54,8 @@ def test_the_reported_memory_follows_the_ids_also_in_a_pipeline():
     pipeline = compose.Discard("other") | Classifier(dim=16)
     for user in range(2_000):
         pipeline.learn_one({"user": user, "item": 1}, True)
-    for one in (pipeline, pickle.loads(pickle.dumps(pipeline))):  # noqa: S301
-        assert 2_000 * 16 * 4 < one._raw_memory_usage < 2**21
+    for variant in (pipeline, pickle.loads(pickle.dumps(pipeline))):  # noqa: S301
+        assert 2_000 * 16 * 4 < variant._raw_memory_usage < 2**21
 
 
 def test_a_label_that_is_not_binary_is_rejected():

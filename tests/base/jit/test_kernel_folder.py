@@ -88,7 +88,7 @@ def test_a_kernel_of_the_folder_needs_no_other_cache(folder, caplog) -> None:
 
 def test_everybody_can_read_the_folder(folder) -> None:
     assert stat.S_IMODE(folder.stat().st_mode) == 0o755
-    assert {stat.S_IMODE(one.stat().st_mode) for one in folder.iterdir()} == {0o644}
+    assert {stat.S_IMODE(path.stat().st_mode) for path in folder.iterdir()} == {0o644}
 
 
 SPOILT = {
@@ -137,7 +137,7 @@ def test_filling_again_keeps_what_fits_and_what_is_not_ours(folder) -> None:
     (folder / "own.kernel").write_text("somebody's")
     assert len(WritableKernelFolder(folder, native_target()).files()) == 1
     assert not WritableKernelFolder(folder, Target("another")).files()
-    assert {one.name for one in folder.iterdir()} == {"kernels.json", "own.kernel"}
+    assert {path.name for path in folder.iterdir()} == {"kernels.json", "own.kernel"}
 
 
 def test_a_foreign_list_of_kernels_is_not_replaced(tmp_path) -> None:

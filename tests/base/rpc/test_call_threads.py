@@ -45,8 +45,8 @@ def test_no_more_calls_run_at_once_than_there_are_threads() -> None:
     assert threads.pressed.is_set()
     assert len(calls.jobs) == 2
     calls.over.set()
-    for one in done:
-        await_end(one)
+    for job in done:
+        await_end(job)
     assert len(calls.jobs) == 5
     assert not threads.pressed.is_set()
     threads.shutdown()
@@ -66,8 +66,8 @@ def test_a_detached_call_counts_no_longer_and_others_begin() -> None:
     threads.detach(calls.jobs[1])
     assert not calls.began.acquire(blocking=False)
     calls.over.set()
-    for one in done:
-        await_end(one)
+    for job in done:
+        await_end(job)
     threads.shutdown()
 
 

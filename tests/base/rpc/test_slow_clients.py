@@ -87,10 +87,10 @@ def test_a_request_has_less_time_where_many_are_awaited(count: int, time_s: floa
     for call in calls:
         assert call.began.wait(DEADLINE_S)
     unfinished.look()
-    assert all(one.is_counted for one in done)
+    assert all(job.is_counted for job in done)
     clock.advance_s(MOMENT_S)
     unfinished.look()
-    assert not any(one.is_counted for one in done)  # detached: gRPC counts them no longer
+    assert not any(job.is_counted for job in done)  # detached: gRPC counts them no longer
     clock.advance_s(time_s - 2 * MOMENT_S)
     unfinished.look()
     assert not any(call.is_ended.is_set() for call in calls)

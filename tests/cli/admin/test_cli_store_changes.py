@@ -65,8 +65,8 @@ def test_prune_keeps_what_its_limits_allow(tmp_path: Path) -> None:
     assert run("verify", "-t", tmp_path).exit_code == 0
     kept = run("prune", "--keep-age", "1h", "--keep-bytes", "20GiB", "--dry-run", "-t", tmp_path)
     assert kept.output == "would delete 0 checkpoints and 0 files, 0 B\n"
-    one = run("prune", "--keep-bytes", "1", "--yes", "-t", tmp_path)
-    assert "deleted 1 checkpoint (epoch 3) and " in one.output
+    pruned = run("prune", "--keep-bytes", "1", "--yes", "-t", tmp_path)
+    assert "deleted 1 checkpoint (epoch 3) and " in pruned.output
 
 
 def test_prune_makes_room_for_its_lease_on_a_full_disk(

@@ -86,7 +86,7 @@ def test_metrics_that_cannot_be_written_are_one_line_after_all_was_learned(
 def test_a_closed_descriptor_costs_the_output_alone(
     tmp_path: Path, said: IO[str], closed: str
 ) -> None:
-    out, err = (None if closed == each else said.fileno() for each in ("output", "error"))
+    out, err = (None if closed == stream else said.fileno() for stream in ("output", "error"))
     assert (train(tmp_path, out, err), learned(tmp_path)) == (0, RECORDS), text_in(said)
 
 

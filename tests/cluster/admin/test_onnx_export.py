@@ -117,8 +117,8 @@ def test_the_export_reads_a_value_as_trilith_does_or_rejects_it(tmp_path) -> Non
         {"name": "look", "kind": "vector", "size": 3},
     ]
     shown = [
-        one | {"about": {"item": one["item"]}, "tags": one["tags"].replace("|", ",")}
-        for one in records()
+        record | {"about": {"item": record["item"]}, "tags": record["tags"].replace("|", ",")}
+        for record in records()
     ]
     job = shop_job(tmp_path, shown, features=features, model=FM, missing=["-1", "N/A", "NULL"])
     train(job)

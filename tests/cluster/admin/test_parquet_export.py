@@ -67,7 +67,7 @@ def export(folder: Path, kind: str) -> Exported:
     description = json.loads((out / "model.json").read_text(encoding="utf-8"))
     rows = pq.read_table(out / description["tables"]["default"]["file"])
     ids = {(s, i): n for n, (s, i) in enumerate(zip(*_lists(rows, "slot", "id"), strict=True))}
-    slots = {one["name"]: one["slot"] for one in description["features"]}
+    slots = {feature["name"]: feature["slot"] for feature in description["features"]}
     # Records made of ids that are there, as their values are the ids themselves.
     known = {name: [i for s, i in ids if s == slots[name]][:50] for name in slots}
     records = [
@@ -79,7 +79,7 @@ def export(folder: Path, kind: str) -> Exported:
     assert run("score", job, folder / "new.jsonl", "--out", scores).exit_code == 0
     probabilities = np.array(pq.read_table(scores)["probability"].to_pylist())
     weights: F32 = np.array(rows["weights"].to_pylist(), dtype=np.float32)
-    dense = {one["name"]: one for one in pq.read_table(out / "dense.parquet").to_pylist()}
+    dense = {row["name"]: row for row in pq.read_table(out / "dense.parquet").to_pylist()}
     _, rate = dense["base_rate"]["values"]
     return Exported(
         description=description,

@@ -46,11 +46,11 @@ def test_suspected_leaders_are_probed_concurrently(
     """If a machine with several leaders stalls, their timeouts must not add up."""
     world = make_world(shards=3)
     coordinator, calls = world.start(), dict[str, set[Any]]()
-    each = coordinator.job.fanout.each
+    original = coordinator.job.fanout.each
 
     def record(what: str, callees: Any, *more: Any) -> Any:
         calls.setdefault(what, set(callees))
-        return each(what, callees, *more)
+        return original(what, callees, *more)
 
     monkeypatch.setattr(coordinator.job.fanout, "each", record)
     coordinator.supervisor.suspect(range(3))

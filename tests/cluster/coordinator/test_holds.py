@@ -92,7 +92,7 @@ def test_a_pause_outlasts_pruning_and_a_restart(started, restarted, every_s):
     restart_replica(world)
     settles_at(world, 10)
     assert world.target.status().paused == ("publishing",)
-    assert any("still paused" in one for one in world.messages) == (restarted != "replica")
+    assert any("still paused" in message for message in world.messages) == (restarted != "replica")
     world.target.resume("publishing")
     settles_at(world, 40)
     assert pins(world) == ["later"]
@@ -113,7 +113,7 @@ def test_a_pause_takes_effect_while_the_store_is_down_and_is_saved_later(started
     world.replace_coordinator()
     restart_replica(world)
     settles_at(world, 10)
-    assert sum("cannot save which checkpoints" in one for one in world.messages) == 1
+    assert sum("cannot save which checkpoints" in message for message in world.messages) == 1
 
 
 @pytest.mark.parametrize("pauses_first", [True, False])

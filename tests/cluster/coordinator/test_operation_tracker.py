@@ -22,7 +22,11 @@ if TYPE_CHECKING:
 
 
 def wait_reasons(world: World) -> list[str]:
-    return [one.waits_for for one in world.target.status().operations if one.waits_for is not None]
+    return [
+        operation.waits_for
+        for operation in world.target.status().operations
+        if operation.waits_for is not None
+    ]
 
 
 def until_waiting_for(world: World, reason: str) -> None:
@@ -206,15 +210,18 @@ def test_an_operation_waits_for_another_until_a_timeout(scheduler: Scheduler) ->
     operations = Operations(scheduler, messages.append)
 
     def roll_back() -> None:
-        with operations.begun("rollback to epoch 7") as one, operations.alone(one, "rolling back"):
+        with (
+            operations.begun("rollback to epoch 7") as operation,
+            operations.alone(operation, "rolling back"),
+        ):
             released.wait()
 
     def expire() -> str:
-        with operations.begun("expire") as one, operations.alone(one, None):
+        with operations.begun("expire") as operation, operations.alone(operation, None):
             return "expired"
 
     def is_waiting() -> bool:
-        reasons = [one.waits_for for one in operations.listed()]
+        reasons = [operation.waits_for for operation in operations.listed()]
         return reasons == [None, "rollback to epoch 7 to end"]
 
     first = pool.submit(roll_back)
@@ -241,7 +248,10 @@ def test_cancel_chooses_the_later_of_two_operations_with_one_name(scheduler: Sch
     operations = Operations(scheduler, scheduler.log)
 
     def fail_over() -> None:
-        with operations.begun("failover of shard 1") as one, operations.alone(one, None):
+        with (
+            operations.begun("failover of shard 1") as operation,
+            operations.alone(operation, None),
+        ):
             raise AssertionError("the second operation got the lock")
 
     with operations.begun("failover of shard 1") as first, operations.alone(first, None):

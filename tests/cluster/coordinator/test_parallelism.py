@@ -30,7 +30,7 @@ class Training:
 def test_workers_double_as_the_model_ages(batch_size, age):
     ages = [0, 2 * age - 1, 2 * age, 4 * age, 6 * age - 1, 6 * age]
     limits = [Training(examples, batch_size=batch_size).parallelism.limit(6) for examples in ages]
-    assert [one.workers for one in limits] == [1, 1, 2, 4, 4, 6]
+    assert [limit.workers for limit in limits] == [1, 1, 2, 4, 4, 6]
     assert limits[3].reason == f"the model is young; more workers start at {6 * age:,} examples"
     assert not limits[-1].reason
 

@@ -125,7 +125,7 @@ def test_files_of_offsets_are_pruned_and_verified(trained):
     assert not verify(store).problems
     store.write(file, [b"damaged"])
     found = verify(store)
-    assert ([one.name for one in found.problems], found.newest_intact) == ([file], None)
+    assert ([problem.name for problem in found.problems], found.newest_intact) == ([file], None)
 
 
 def test_workers_read_the_stream_with_the_retired_offsets(trained, monkeypatch):
@@ -146,7 +146,11 @@ def test_a_checkpoint_has_trained_on_its_retired_records(trained):
     assert diff_checkpoints(world.cluster.store, before, retired).positions == {}
     with pytest.raises(SpecError) as raised:
         world.target.rollback(retired.at.epoch, {A: ((4, 5),)}, dry_run=True)
-    earlier = [one for one in world.target.checkpoints() if one.epoch < before.at.epoch]
-    clean = [one.epoch for one in earlier if one.positions.get(A, 0) < 5]
+    earlier = [
+        checkpoint
+        for checkpoint in world.target.checkpoints()
+        if checkpoint.epoch < before.at.epoch
+    ]
+    clean = [checkpoint.epoch for checkpoint in earlier if checkpoint.positions.get(A, 0) < 5]
     advice = f"roll back to checkpoint {clean[-1]}," if clean else "no retained checkpoint"
     assert advice in str(raised.value)

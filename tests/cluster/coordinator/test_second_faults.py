@@ -166,7 +166,9 @@ def test_a_failover_continues_if_its_checkpoint_fails(started, monkeypatch):
 def test_a_failover_waits_two_seconds_for_a_standby_that_lags(started, monkeypatch):
     world = started(shards=1, standbys=1)
     world.scheduler.sleep(2.0)
-    standby = next(each for each in world.cluster.shard_instances[0] if each is not world.leader(0))
+    standby = next(
+        instance for instance in world.cluster.shard_instances[0] if instance is not world.leader(0)
+    )
     status = standby.program.hello()
     monkeypatch.setattr(standby.program, "hello", lambda: status)
     assert 2.0 <= world.target.failover(0).seconds < 2.5

@@ -82,8 +82,8 @@ def test_a_job_elsewhere_is_judged_by_no_clock_but_ours(location: Location, ever
     signs = TrainerLeaseMonitor("candidate", location, clock)
     for second in range(100):
         assert signs.look().state == "alive"
-        for one in (clock, its_clock):
-            one.advance_s(1.0)
+        for ticking in (clock, its_clock):
+            ticking.advance_s(1.0)
         if second == 0:
             lease.renew(admin="ml-7:8600")  # out of turn
         elif second % every_s == 0:

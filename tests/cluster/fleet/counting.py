@@ -134,8 +134,8 @@ def _tables(
 
 
 def _add(found: Counter[int], fids: U64, numbers: np.ndarray) -> None:
-    for one, number in zip(fids.tolist(), numbers.tolist(), strict=True):
-        found[one] += number
+    for key, number in zip(fids.tolist(), numbers.tolist(), strict=True):
+        found[key] += number
 
 
 class Occurrences:
@@ -186,5 +186,5 @@ def _count(found: Counter[int], slot: int, ids: I64) -> None:
     """Add the fids of ids of a feature."""
     some, times = np.unique(ids, return_counts=True)
     fids = integer_fids(slot_prefix("ids", slot), some)
-    for one, count in zip(fids.tolist(), times.tolist(), strict=True):
-        found[one] += count
+    for key, count in zip(fids.tolist(), times.tolist(), strict=True):
+        found[key] += count

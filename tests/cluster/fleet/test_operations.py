@@ -118,7 +118,7 @@ def test_the_status_page_knows_all_processes(job: RunningCounts) -> None:
     job.target.create_snapshot("told")
     job.until(
         "an operator's doing is told",
-        lambda: any("snapshot told" in one["text"] for one in reported()["incidents"]),
+        lambda: any("snapshot told" in incident["text"] for incident in reported()["incidents"]),
     )
 
 
@@ -186,7 +186,7 @@ def test_a_rollback_forgets_what_came_after_and_leaves_out_what_is_told(
 def test_a_standby_takes_its_leaders_place(job: RunningCounts) -> None:
     def stands_by() -> bool:
         shards = job.target.status().shards
-        return len(shards) == SHARDS and all(one.standby_epoch is not None for one in shards)
+        return len(shards) == SHARDS and all(shard.standby_epoch is not None for shard in shards)
 
     job.until("every shard has a standby", stands_by)
     before = job.target.status().shards[1]
@@ -325,7 +325,7 @@ def test_another_jobs_model_takes_over_and_gives_back(job: RunningCounts, tmp_pa
         run.run()
     source = ModelSource("", other.read_text(), str(other), str(tmp_path))
     job.target.add_model(source, 0.0, new_columns=False)
-    job.until("it is ready", lambda: all(one.ready for one in job.target.models()))
+    job.until("it is ready", lambda: all(model.ready for model in job.target.models()))
     with pytest.raises(SpecError, match="behind the most recent served model"):
         job.target.promote("other", max_behind_s=0.0)
     [replica] = job.target.status().replicas
@@ -333,7 +333,7 @@ def test_another_jobs_model_takes_over_and_gives_back(job: RunningCounts, tmp_pa
         for name in ("other", "counts"):
             job.target.promote(name, max_behind_s=1e12)
             assert client.predict({"user_id": 1}, [{"item_id": 1}]).model == name
-    assert [one.name for one in job.target.remove_model("other")] == ["counts"]
+    assert [model.name for model in job.target.remove_model("other")] == ["counts"]
 
 
 def test_tables_rows_and_slots_can_be_looked_at(job: RunningCounts) -> None:

@@ -23,9 +23,11 @@ def check_serving(job, shards):
     """Check that the replica follows all shards, and recommends from their lists."""
 
     def replicas():
-        return [one for one in job.target.status().replicas if one.ready]
+        return [replica for replica in job.target.status().replicas if replica.ready]
 
-    job.until("a replica is ready", lambda: [len(one.epochs) for one in replicas()] == [shards])
+    job.until(
+        "a replica is ready", lambda: [len(replica.epochs) for replica in replicas()] == [shards]
+    )
     with PredictClient(replicas()[0].address, timeout_s=TIMEOUT_S) as client:
         job.until("items are served", lambda: client.recommend({}, 1).items)
         [popular] = client.recommend({}, 1).items
@@ -36,7 +38,7 @@ def check_serving(job, shards):
 def wait_for_standbys(job):
     def stand_by():
         shards = job.target.status().shards
-        return len(shards) == SHARDS and all(one.standby_epoch is not None for one in shards)
+        return len(shards) == SHARDS and all(shard.standby_epoch is not None for shard in shards)
 
     job.until("every shard has a standby", stand_by)
 
@@ -70,7 +72,7 @@ def test_each_event_counts_once_after_kills_of_a_worker_and_a_shard(tmp_path, cl
 
     def kill(*names):
         actors = [ray.get_actor(member_name("counts", name), NAMESPACE) for name in names]
-        for pid in ray.get([one.__ray_call__.remote(lambda _: os.getpid()) for one in actors]):
+        for pid in ray.get([actor.__ray_call__.remote(lambda _: os.getpid()) for actor in actors]):
             os.kill(pid, signal.SIGKILL)
 
     with on_a_cluster(tmp_path, cluster, **JOB) as job:
@@ -81,7 +83,7 @@ def test_each_event_counts_once_after_kills_of_a_worker_and_a_shard(tmp_path, cl
         kill("worker-0", instance_name(1, 0), instance_name(1, 1))
         job.until(
             "the shard is restored",
-            lambda: any(one.generation > generation for one in job.target.status().shards[1:]),
+            lambda: any(shard.generation > generation for shard in job.target.status().shards[1:]),
         )
         job.learn()
         job.check(job.target.create_snapshot("after-kills"))

@@ -112,8 +112,8 @@ def in_trouble() -> tuple[JobSnapshot, StatusHistory, Incidents]:
     for number in range(1, 49):
         later = job_at((SAMPLES + number) * EVERY_S, dice)
         held = [
-            replace(one, status=replace(one.status, age_s=number * EVERY_S))
-            for one in later.replicas
+            replace(replica, status=replace(replica.status, age_s=number * EVERY_S))
+            for replica in later.replicas
         ]
         job = replace(later, replicas=held)
         history.record(job)

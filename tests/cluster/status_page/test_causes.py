@@ -28,20 +28,20 @@ def test_each_problem_is_told_once_after_its_cause_and_with_it(
         for number, (kind, level) in enumerate(found)
     ]
     reported = in_order(problems)
-    texts = [one.text for one in reported]
+    texts = [problem.text for problem in reported]
     assert len(set(texts)) == len(texts)
     # What is left out was wanted so.
-    missing = {one.text: one.kind for one in problems if one.text not in texts}
+    missing = {problem.text: problem.kind for problem in problems if problem.text not in texts}
     assert set(missing.values()) <= set(CAUSES)
-    for place, one in enumerate(reported):
-        if one.cause:
-            [cause] = [other for other in reported if other.text == one.cause]
+    for place, problem in enumerate(reported):
+        if problem.cause:
+            [cause] = [other for other in reported if other.text == problem.cause]
             assert reported.index(cause) < place
-            assert LEVELS.index(cause.level) <= LEVELS.index(one.level)
-            assert one.advice == ""
+            assert LEVELS.index(cause.level) <= LEVELS.index(problem.level)
+            assert problem.advice == ""
         else:
-            assert one.advice == "a guess"
-    roots = [LEVELS.index(one.level) for one in reported if not one.cause]
+            assert problem.advice == "a guess"
+    roots = [LEVELS.index(problem.level) for problem in reported if not problem.cause]
     assert roots == sorted(roots)
 
 
@@ -58,24 +58,28 @@ def test_nothing_is_its_own_cause() -> None:
 
 
 def test_a_hung_leader_is_the_cause_of_old_weights_and_of_learning_that_stands_still() -> None:
-    stalled = [replace(one, stalled_s=12.0, stalled_at="push") for one in WELL.workers]
-    old = [replace(one, status=replace(one.status, age_s=12.0)) for one in WELL.replicas]
+    stalled = [replace(worker, stalled_s=12.0, stalled_at="push") for worker in WELL.workers]
+    old = [
+        replace(replica, status=replace(replica.status, age_s=12.0)) for replica in WELL.replicas
+    ]
     away = {"shard-1.0": "no answer for 12 s"}
     job = replace(WELL, workers=stalled, replicas=old, absent=away)
     cause, *others = problems_of(job)
     assert cause.text == "shard-1.0, which leads shard 1, is down: no answer for 12 s"
-    assert [one.text for one in others] == [
+    assert [problem.text for problem in others] == [
         "Training has stalled for 12 s, although the stream has more records",
         "The served weights are 12 s old",
     ]
-    assert {one.cause for one in others} == {cause.text}
+    assert {problem.cause for problem in others} == {cause.text}
 
 
 def test_old_weights_are_no_news_where_somebody_holds_them() -> None:
-    old = [replace(one, status=replace(one.status, age_s=90.0)) for one in WELL.replicas]
+    old = [
+        replace(replica, status=replace(replica.status, age_s=90.0)) for replica in WELL.replicas
+    ]
     for change in ({"paused": ("publishing",)}, {"guard": GuardStatus("holding", ("odd",))}):
         job = replace(WELL, replicas=old, status=replace(WELL.status, **change))
-        assert [one.kind for one in problems_of(job)] in (["paused"], ["guard"])
+        assert [problem.kind for problem in problems_of(job)] in (["paused"], ["guard"])
 
 
 def test_a_replica_that_cannot_follow_a_hung_leader_does_not_blame_another_replica() -> None:
@@ -85,15 +89,17 @@ def test_a_replica_that_cannot_follow_a_hung_leader_does_not_blame_another_repli
     job = replace(
         WELL, replicas=[replace(WELL.replicas[0], status=behind), *WELL.replicas[1:]], absent=away
     )
-    causes = {one.text: one.cause for one in problems_of(job)}
+    causes = {problem.text: problem.cause for problem in problems_of(job)}
     assert "shard-1.0" in causes["Replica 0: shard 1 does not answer"]
 
 
 def test_who_has_no_part_in_old_weights_is_not_their_cause() -> None:
-    old = [replace(one, status=replace(one.status, age_s=12.0)) for one in WELL.replicas]
+    old = [
+        replace(replica, status=replace(replica.status, age_s=12.0)) for replica in WELL.replicas
+    ]
     away = {"shard-0.1": "no answer for 12 s", "replica-2": "no answer for 12 s"}
     job = replace(WELL, replicas=old, absent=away)
-    assert {one.cause for one in problems_of(job)} == {""}
+    assert {problem.cause for problem in problems_of(job)} == {""}
     both = replace(job, absent={**away, "shard-1.0": "no answer for 12 s"})
-    causes = {one.text: one.cause for one in problems_of(both)}
+    causes = {problem.text: problem.cause for problem in problems_of(both)}
     assert "shard-1.0" in causes["The served weights are 12 s old"]

@@ -35,7 +35,7 @@ def test_of_a_job_that_is_well_there_is_nothing_to_say() -> None:
 def test_the_worst_comes_first() -> None:
     job, _, _ = in_trouble()
     found = problems_of(job)
-    assert [one.level for one in found] == ["bad", "bad", "warning", "warning"]
+    assert [problem.level for problem in found] == ["bad", "bad", "warning", "warning"]
     assert found[0].text.startswith("The guard is holding back model updates: category is missing")
     assert "model version 6,810" in found[0].advice
 
@@ -46,7 +46,7 @@ def test_an_alarm_shows_three_reasons_and_the_versions_that_replicas_report() ->
         promoted = [ServedModel("new", "live", 1.0, 3, 3, None, None, 0)]
         guard = GuardStatus("holding", tuple("abcde"), 0, epoch)
         status = replace(WELL.status, guard=guard, models=promoted)
-        replicas = [replace(one, models=models) for one in WELL.replicas]
+        replicas = [replace(replica, models=models) for replica in WELL.replicas]
         return problems_of(replace(WELL, status=status, replicas=replicas))[0]
 
     found = alarm(0, epochs=(160, 160))
@@ -57,12 +57,12 @@ def test_an_alarm_shows_three_reasons_and_the_versions_that_replicas_report() ->
 
 
 def stale(job: JobSnapshot) -> JobSnapshot:
-    old = [replace(one, status=replace(one.status, age_s=42.0)) for one in job.replicas]
+    old = [replace(replica, status=replace(replica.status, age_s=42.0)) for replica in job.replicas]
     return replace(job, replicas=old)
 
 
 def with_workers(job: JobSnapshot, **changes: Any) -> JobSnapshot:
-    return replace(job, workers=[replace(one, **changes) for one in job.workers])
+    return replace(job, workers=[replace(worker, **changes) for worker in job.workers])
 
 
 @pytest.mark.parametrize(
@@ -138,7 +138,7 @@ def test_each_trouble_has_a_sentence(
 
 
 def test_a_standby_that_cannot_follow_says_why() -> None:
-    alone = [replace(one, standby_epoch=None) for one in WELL.status.shards]
+    alone = [replace(shard, standby_epoch=None) for shard in WELL.status.shards]
     job = replace(WELL, status=replace(WELL.status, shards=alone))
     [problem] = problems_of(job)
     assert (problem.text, problem.advice) == ("Shard 0, 1 has no standby", "a standby is starting")
@@ -149,8 +149,8 @@ def test_a_standby_that_cannot_follow_says_why() -> None:
 def test_a_replica_that_is_not_ready_says_why() -> None:
     fault = "shard 1 at ml-2:9000 does not answer"
     idle = [
-        replace(one, status=replace(one.status, ready=False, last_error=fault))
-        for one in WELL.replicas
+        replace(replica, status=replace(replica.status, ready=False, last_error=fault))
+        for replica in WELL.replicas
     ]
     [problem] = problems_of(replace(WELL, replicas=idle))
     assert problem.advice == fault
@@ -177,7 +177,7 @@ def test_requests_that_fail_are_told_of_and_those_that_are_wrong_are_not() -> No
 def test_what_users_get_may_be_old_while_nothing_is_learned() -> None:
     finished = stale(replace(WELL, status=replace(WELL.status, state="finished")))
     assert problems_of(finished) == []
-    sealed = [replace(one, epoch=one.epoch + 1) for one in WELL.status.shards]
+    sealed = [replace(shard, epoch=shard.epoch + 1) for shard in WELL.status.shards]
     [problem] = problems_of(replace(finished, status=replace(finished.status, shards=sealed)))
     assert "42 s old" in problem.text
 
@@ -188,7 +188,7 @@ def test_a_job_that_learns_history_needs_its_shards_as_well() -> None:
     assert problems_of(stale(replace(WELL, status=replace(WELL.status, state=state)))) == []
     status = replace(WELL.status, state=state)
     alone = replace(WELL, status=status, leaders={0: "shard-0.0"})
-    assert [one.text for one in problems_of(alone)] == ["1 shard without a leader"]
+    assert [problem.text for problem in problems_of(alone)] == ["1 shard without a leader"]
 
 
 def behind(trainer: Trainer, *, label: Literal["live", "candidate"] = "live") -> JobSnapshot:
@@ -236,5 +236,5 @@ def test_a_promoted_model_whose_stream_is_quiet_is_no_trouble_whatever_its_age()
 def test_prometheus_is_told_of_whatever_the_page_calls_wrong() -> None:
     job = replace(WELL, lately=RequestCounts({"OK": 800, "RESOURCE_EXHAUSTED": 200}))
     families = {family.name: family for family in JobMetrics(lambda: job).collect()}
-    reported = {one.labels["kind"] for one in families["trilith_job_problem"].samples}
-    assert reported == {one.kind for one in problems_of(job)} == {"requests"}
+    reported = {sample.labels["kind"] for sample in families["trilith_job_problem"].samples}
+    assert reported == {problem.kind for problem in problems_of(job)} == {"requests"}

@@ -27,9 +27,9 @@ def test_the_last_half_hour_is_kept_in_full_and_the_day_in_means() -> None:
 
 
 def responded(job: JobSnapshot, process: str, calls: int) -> JobSnapshot:
-    one = job.replicas[0]
-    counts = replace(one.counts, requests=RequestCounts({"OK": calls}))
-    return replace(job, replicas=[replace(one, process=process, counts=counts)])
+    replica = job.replicas[0]
+    counts = replace(replica.counts, requests=RequestCounts({"OK": calls}))
+    return replace(job, replicas=[replace(replica, process=process, counts=counts)])
 
 
 def test_a_replica_that_starts_again_counts_from_nothing() -> None:

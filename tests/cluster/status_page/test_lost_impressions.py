@@ -32,11 +32,11 @@ def test_drops_are_reported_while_they_happen_or_are_a_notable_share(written, is
     total = counts(written, {"too large": 1, "write failed": 4})
     before = counts(written, {"too large": 1}) if is_current else total
     found = problems_of(job_with(total, summed(RequestCounts, [total.since(before)])))
-    assert [one.level for one in found] == levels
-    for one in found:
+    assert [problem.level for problem in found] == levels
+    for problem in found:
         reasons = "(write failed: 4, too large: 1)"
-        assert one.text == f"Replicas have dropped 5 of {written + 5:,} impressions {reasons}"
-        assert one.advice.startswith("free space")
+        assert problem.text == f"Replicas have dropped 5 of {written + 5:,} impressions {reasons}"
+        assert problem.advice.startswith("free space")
 
 
 def test_the_advice_is_for_the_reason_of_the_current_drops():

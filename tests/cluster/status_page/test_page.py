@@ -120,7 +120,7 @@ def asked_for(url: str) -> set[str]:
         panels = json.load(response)["panels"]
     requested = [target["expr"] for panel in panels for target in panel.get("targets", ())]
     assert len(requested) > 30
-    return {name for one in requested for name in re.findall(r"trilith_\w+", one)}
+    return {name for query in requested for name in re.findall(r"trilith_\w+", query)}
 
 
 @pytest.fixture(scope="module")

@@ -26,7 +26,7 @@ def test_counters_rise_only_by_new_work(is_resumed, readings, exported):
     first, found = half_an_hour()[0], []
     metrics = JobMetrics(lambda: job)
     for state, generation, count in readings:
-        shards = [replace(one, pushes_applied=count) for one in first.status.shards]
+        shards = [replace(shard, pushes_applied=count) for shard in first.status.shards]
         status = replace(
             first.status, state=state, generation=generation, examples=count, shards=shards
         )
@@ -45,6 +45,8 @@ def test_a_resumed_job_counts_the_first_records_of_a_new_reason():
     for state, quarantined in (("starting", {}), (T, {"old": 900}), (T, {"old": 902, "new": 500})):
         status = replace(first.status, state=state, quarantined=quarantined)
         job = replace(first, status=status, is_resumed=True)
-        samples = {one.name: one.samples for one in metrics.collect()}
-    found = {one.labels["reason"]: one.value for one in samples["trilith_training_quarantined"]}
+        samples = {family.name: family.samples for family in metrics.collect()}
+    found = {
+        sample.labels["reason"]: sample.value for sample in samples["trilith_training_quarantined"]
+    }
     assert found == {"old": 2, "new": 500}

@@ -85,8 +85,8 @@ class Week:
 
     def _snapshot(self, job: JobSnapshot) -> JobSnapshot:
         workers = [
-            heartbeat_of(replace(one, phase="learning"), stages, one.examples_per_s, None)
-            for one, stages in zip(job.workers, self._stages, strict=True)
+            heartbeat_of(replace(worker, phase="learning"), stages, worker.examples_per_s, None)
+            for worker, stages in zip(job.workers, self._stages, strict=True)
         ]
         return replace(job, workers=workers, joined=self._counts, joining=self._joining.state)
 

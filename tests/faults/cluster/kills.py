@@ -212,7 +212,7 @@ class Killer:
             if now is None or now.pid == before.pid:
                 return False
             # Replicas answer all the while, and the next one knows.
-            assert not any("no requests are served" in one.text for one in now.problems), (
+            assert not any("no requests are served" in problem.text for problem in now.problems), (
                 now.problems
             )
             return True
@@ -249,13 +249,13 @@ class Killer:
             if name.startswith("replica")
         }
         leaders = [world.seen(partial(world.sight.leader, shard)) for shard in range(SHARDS)]
-        dead = {one[1].process for one in leaders if one is not None and one[0] in lost}
+        dead = {leader[1].process for leader in leaders if leader is not None and leader[0] in lost}
         began_s = world.clock.monotonic_s()
         world.machines.lose(node)
 
         def all_led() -> bool:
             now = [world.sight.leader(shard) for shard in range(SHARDS)]
-            return all(one is not None and one[1].process not in dead for one in now)
+            return all(leader is not None and leader[1].process not in dead for leader in now)
 
         def all_ready() -> bool:
             # Where much else runs, Ray takes another one for lost as well; on the last one there is no room for all.

@@ -35,8 +35,8 @@ class Machines:
         from ray.util.placement_group import placement_group_table
 
         groups = placement_group_table().values()
-        waiting = [one for one in groups if one["state"] in ("PENDING", "RESCHEDULING")]
-        return sorted(f"{one['name']} ({one['state'].lower()})" for one in waiting)
+        waiting = [group for group in groups if group["state"] in ("PENDING", "RESCHEDULING")]
+        return sorted(f"{group['name']} ({group['state'].lower()})" for group in waiting)
 
     def ids(self) -> list[str]:
         """The Ray ids of those that may be lost, in the order they came."""
@@ -61,9 +61,9 @@ class Machines:
     def _id_of(self, node: Any) -> str | None:
         import ray
 
-        for one in ray.nodes():
-            if one["Alive"] and one["RayletSocketName"] == node.raylet_socket_name:
-                return str(one["NodeID"])
+        for node_info in ray.nodes():
+            if node_info["Alive"] and node_info["RayletSocketName"] == node.raylet_socket_name:
+                return str(node_info["NodeID"])
         return None
 
 

@@ -84,7 +84,7 @@ class Sight:
         }
         if not leading:
             return None
-        name = max(leading, key=lambda one: (_generation(leading[one]), one))
+        name = max(leading, key=lambda name: (_generation(leading[name]), name))
         return name, leading[name]
 
     def successor(self, shard: int, before: Collection[str]) -> ShardServerStatus | None:
@@ -98,7 +98,7 @@ class Sight:
     def positions(self) -> list[Positions]:
         """By shard, how far its leader has learned; of none where one has no leader that answers."""
         found = [self.leader(shard) for shard in range(SHARDS)]
-        return [one[1].positions for one in found if one is not None] if all(found) else []
+        return [leader[1].positions for leader in found if leader is not None] if all(found) else []
 
     def owned(self) -> dict[str, int]:
         """The worker of each partition."""
@@ -113,8 +113,8 @@ class Sight:
         """Whether all replicas serve, those of `before` in another process."""
         now = self.replicas()
         return len(now) == REPLICAS and all(
-            one.status.ready and one.process != getattr(before.get(name), "process", None)
-            for name, one in now.items()
+            replica.status.ready and replica.process != getattr(before.get(name), "process", None)
+            for name, replica in now.items()
         )
 
     def _hello(self, names: Sequence[str]) -> dict[str, Any]:

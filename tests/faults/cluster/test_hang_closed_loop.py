@@ -136,9 +136,11 @@ def test_no_hang_changes_what_is_learned_from_visitors(
     assert visitors.errors == []
     wanted = joined(file)
     examples = records(file, "examples")
-    found = Counter((one["request_id"], one["item"]) for one in examples)
+    found = Counter((example["request_id"], example["item"]) for example in examples)
     assert found == Counter(list(wanted))
-    assert {(one["request_id"], one["item"]): one["click"] for one in examples} == wanted
+    assert {
+        (example["request_id"], example["item"]): example["click"] for example in examples
+    } == wanted
     assert sum(wanted.values()) > 0
     plan, manifest = job.plan(), newest(tmp_path)
     assert counts(tmp_path, plan, manifest) == Occurrences(plan).up_to(manifest.positions)

@@ -127,7 +127,9 @@ class Site:
         return lines[-1].split(", ") if lines else []
 
     def processes(self, member: str) -> set[psutil.Process]:
-        return {one for host in self.cluster for one in host.processes(f"ray::counts.{member}")}
+        return {
+            process for host in self.cluster for process in host.processes(f"ray::counts.{member}")
+        }
 
     def replicas(self) -> set[psutil.Process]:
         """Return the two replicas. Ray renames a process during each call, so one look may miss them."""
@@ -153,7 +155,7 @@ class Site:
     def print_logs(self) -> None:
         for log in sorted(self.folder.glob("pod-*/*.log")):
             if log.name not in {"ray.log", "redis.log"}:
-                lines = [one for one in log.read_text().splitlines() if " examples " not in one]
+                lines = [line for line in log.read_text().splitlines() if " examples " not in line]
                 print(f"--- {log.parent.name}/{log.name}", *lines[-60:], sep="\n")
 
 
@@ -273,28 +275,33 @@ def test_serving_outlives_the_coordinator_the_head_and_a_host(
     (site.outside.home / "stop").touch()
     assert site.visitors.wait(200) == 0
     visits = site.visits()
-    assert [one for one in visits if "error" in one] == []
+    assert [visit for visit in visits if "error" in visit] == []
     print(
-        f"{len(visits):,} requests, none failed; the slowest took {max(one['took_s'] for one in visits):.1f} s, "
-        f"the oldest weights were {max(one['staleness_s'] for one in visits):.1f} s old; load {os.getloadavg()}"
+        f"{len(visits):,} requests, none failed; the slowest took {max(visit['took_s'] for visit in visits):.1f} s, "
+        f"the oldest weights were {max(visit['staleness_s'] for visit in visits):.1f} s old; load {os.getloadavg()}"
     )
 
     def keys(stream: str) -> Counter[tuple[str, int]]:
         found = records(site.file, stream, ["request_id", "item"])
-        return Counter((one["request_id"], one["item"]) for one in found)
+        return Counter((record["request_id"], record["item"]) for record in found)
 
-    site.wait(lambda: any(visits[-1]["id"] == one for one, _ in keys("examples")), "the last visit")
+    site.wait(
+        lambda: any(visits[-1]["id"] == request_id for request_id, _ in keys("examples")),
+        "the last visit",
+    )
     site.wait(lambda: trained(newest(site.folder)) >= keys("examples").total(), "all examples")
     stop_the_job(site)
 
     # Each click is in its stream once, and each impression of an answered request is one example.
-    assert Counter(one for one, _ in keys("actions").elements()) == Counter(v["id"] for v in visits)
+    assert Counter(request_id for request_id, _ in keys("actions").elements()) == Counter(
+        v["id"] for v in visits
+    )
     examples = keys("examples")
     assert set(examples.values()) == {1}
-    of_request = Counter(one for one, _ in examples)
-    unsent = [one for one in visits if of_request[one["id"]] != ITEMS]
+    of_request = Counter(request_id for request_id, _ in examples)
+    unsent = [visit for visit in visits if of_request[visit["id"]] != ITEMS]
     print(f"{examples.total():,} examples; {len(unsent)} requests lost their impressions")
-    assert [one for one in unsent if abs(one["at_s"] - cut_s) > UNSENT_S] == []
+    assert [visit for visit in unsent if abs(visit["at_s"] - cut_s) > UNSENT_S] == []
     # The model counts what it trains on.
     monkeypatch.setenv("TOKEN", site.token)
     plan = JobText.read(site.file, spread=ProcessCounts(), serve=True).plan()

@@ -181,16 +181,20 @@ def test_no_call_fails_and_each_event_is_learned_once(tmp_path, serve, ports) ->
     until(lambda: sum(newest(tmp_path).positions.values()) >= len(once), "all is learned")
     assert old.end(signal.SIGTERM)[0] == 0
     assert_nothing_is_left()
-    clicked = Counter({one: 1 for one in once if not one.startswith("_by_admin")})
+    clicked = Counter({key: 1 for key in once if not key.startswith("_by_admin")})
     for stream, expected in (("impressions", once), ("actions", clicked), ("examples", once)):
-        assert Counter(one["request_id"] for one in records_of(events / stream)) == expected, stream
+        assert (
+            Counter(record["request_id"] for record in records_of(events / stream)) == expected
+        ), stream
     weights = counts(tmp_path, resolve(load_job(job)), newest(tmp_path))
     assert [times for fid, times in weights.items() if fid >> 48 == ITEM_SLOT] == [len(once)]
     still_s = sorted(b - a for a, b in pairwise(callers.learned_s) if a >= began_s)[-3:]
-    labelled = sum(one["click"] for one in records_of(events / "examples"))
+    labelled = sum(record["click"] for record in records_of(events / "examples"))
     print(f"{len(once):,} requests, {per_s:.0f}/s, retries {dict(callers.retries)}")
     print(f"{labelled:,.0f} of {len(clicked):,} clicks came within their window of 200 ms")
-    print(f"answers told of no newer event for {', '.join(f'{one:.1f}' for one in still_s)} s")
+    print(
+        f"answers told of no newer event for {', '.join(f'{seconds:.1f}' for seconds in still_s)} s"
+    )
 
 
 def test_a_full_closed_loop_in_parts_scales_and_reshards(tmp_path, serve, ports) -> None:
@@ -316,10 +320,13 @@ def test_old_replicas_answer_through_failed_runs_and_killed_drivers(serve, write
             driver.end(signal.SIGKILL)
             until(lambda: not is_being_replaced("counts"), "Ray knows that the driver is gone")
             callers.wait_answered()
-        until(lambda: {one.run for one in find_replicas("counts")} == {1}, "they have taken over")
+        until(
+            lambda: {replica.run for replica in find_replicas("counts")} == {1},
+            "they have taken over",
+        )
         callers.wait_learning()
         with AdminClient(ports["admin"]) as admin:
-            assert [one.ready for one in admin.status().replicas] == [True, True]
+            assert [replica.ready for replica in admin.status().replicas] == [True, True]
     assert callers.failures == []
     attached = serve()
     attached.wait_for("serving counts on")

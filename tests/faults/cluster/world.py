@@ -119,7 +119,9 @@ class World:
             return "no coordinator answers"
         if status.state != "training" or len(status.shards) < SHARDS:
             return f"the job is {status.state}, {len(status.shards)} shards are led"
-        if sum(one.ready for one in status.replicas) < REPLICAS or not self.sight.are_ready({}):
+        if sum(replica.ready for replica in status.replicas) < REPLICAS or not self.sight.are_ready(
+            {}
+        ):
             return f"not all replicas are ready: {status.replicas}"
         for shard in range(SHARDS):
             servers = self.sight.servers(shard)

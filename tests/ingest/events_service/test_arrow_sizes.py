@@ -42,10 +42,10 @@ def runs(rows: int, value: Any) -> Any:
 
 def same_view(rows: int) -> Any:
     """A column of views that all mean one text."""
-    one: Any = pa.array([LONG], pa.string_view())
-    views: Any = np.tile(np.frombuffer(one.buffers()[1], np.uint8), rows)
+    single: Any = pa.array([LONG], pa.string_view())
+    views: Any = np.tile(np.frombuffer(single.buffers()[1], np.uint8), rows)
     return pa.Array.from_buffers(
-        pa.string_view(), rows, [None, pa.py_buffer(views), *one.buffers()[2:]]
+        pa.string_view(), rows, [None, pa.py_buffer(views), *single.buffers()[2:]]
     )
 
 

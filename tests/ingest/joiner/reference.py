@@ -76,10 +76,10 @@ def _chosen(
     ]
     if not found:
         return None
-    found.sort(key=lambda one: one[1])
+    found.sort(key=lambda pair: pair[1])
     value, delay_us = found[-1 if label.keep == "last" else 0]
     if label.keep == "largest":
-        value, delay_us = max(found, key=lambda one: one[0])
+        value, delay_us = max(found, key=lambda pair: pair[0])
     return value, max(0, delay_us)
 
 
@@ -123,4 +123,4 @@ def records(found: Sequence[Impression] | Sequence[Action]) -> pa.RecordBatch | 
     if not found:
         return None
     names = found[0].__slots__
-    return pa.record_batch({name: [getattr(one, name) for one in found] for name in names})
+    return pa.record_batch({name: [getattr(event, name) for event in found] for name in names})

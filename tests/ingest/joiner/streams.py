@@ -60,16 +60,18 @@ def streams(seed: int, n: int = 750) -> tuple[list[Impression], list[Action]]:
     for i in rng.integers(0, n, n // 2).tolist():
         kind = "click" if rng.random() < 0.7 else "purchase"
         late = int(rng.exponential(1_500))
-        one = shown[i]
-        acted.append(Action(one.request_id, one.item, one.event_ts_us + late, kind))
-    acted.sort(key=lambda one: one.event_ts_us)
+        impression = shown[i]
+        acted.append(
+            Action(impression.request_id, impression.item, impression.event_ts_us + late, kind)
+        )
+    acted.sort(key=lambda action: action.event_ts_us)
     return _disordered(shown, rng), _disordered(acted, rng)
 
 
 def _disordered(records: list[Any], rng: np.random.Generator) -> list[Any]:
     """Up to 500 us late, every fifth record twice."""
-    times = [one.event_ts_us + rng.integers(0, 500) for one in records]
+    times = [record.event_ts_us + rng.integers(0, 500) for record in records]
     again = [i for i in range(len(records)) if rng.random() < 0.2]
-    each = [(times[i], i) for i in range(len(records))]
-    each += [(times[i] + int(rng.integers(0, 400)), i) for i in again]
-    return [records[i] for _, i in sorted(each)]
+    arrivals = [(times[i], i) for i in range(len(records))]
+    arrivals += [(times[i] + int(rng.integers(0, 400)), i) for i in again]
+    return [records[i] for _, i in sorted(arrivals)]

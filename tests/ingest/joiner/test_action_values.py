@@ -33,7 +33,7 @@ def test_each_label_reads_the_value_in_its_own_way():
     joiner = Joiner(JoinSpec(labels))
     found = joiner.step(records(SHOWN), records(ACTED), AFTER_ALL).examples.to_pydict()
     assert (found["occurred"], found["ignored"], found["last"]) == ([1, 0, 0, 1], [1] * 4, VALUES)
-    assert ["join.labels.occurred.value" in each for each in joiner.warnings] == [True, True]
+    assert ["join.labels.occurred.value" in warning for warning in joiner.warnings] == [True, True]
 
 
 @pytest.mark.system

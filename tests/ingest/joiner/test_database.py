@@ -28,7 +28,7 @@ def test_only_the_permanent_file_is_synced_and_read_ahead(tmp_path, monkeypatch)
     monkeypatch.setattr(lmdb, "open", recorded_open)
     with closing(JoinStore(tmp_path)) as store:
         store.scratch_database()
-        permanent, temporary = (one.flags() for one in opened)
+        permanent, temporary = (env.flags() for env in opened)
     assert (permanent["sync"], permanent["metasync"], permanent["readahead"]) == (True, True, True)
     assert (temporary["sync"], temporary["readahead"]) == (False, False)
 

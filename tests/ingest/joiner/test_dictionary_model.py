@@ -180,7 +180,7 @@ def test_new_settings_and_reused_keys_lose_and_double_no_impression(tmp_path, rn
             joined = durable.step(*(steps.pop(0) if steps else ([], AFTER_ALL)))
             found += written(joined, "corrects", "request_id", "item", "event_ts_us")
             assert durable.joiner.waiting == durable.joiner.counts.waiting
-    first = [one[1:] for one in found if not one[0]]
+    first = [row[1:] for row in found if not row[0]]
     assert len(first) == len({*first}) == durable.joiner.counts.examples
     assert durable.joiner.waiting == 0
 
@@ -190,7 +190,7 @@ def test_restarts_change_no_count_only_record_and_no_reported_example(tmp_path, 
     spec = replace(SPECS[seed % 4], tallied=frozenset({"request_id", "item"}))
     steady, steps = Joiner(spec), traffic(rng)
     for rows, _ in steps:
-        for row in [one for one in rows if "action" not in one and one["request_id"][-1] < "3"]:
+        for row in [row for row in rows if "action" not in row and row["request_id"][-1] < "3"]:
             rows[rows.index(row)] = row | {PLANNED: row["item"]}
             rows.append(report(row["request_id"], [0, 1]) | {"event_ts_us": row["event_ts_us"]})
     columns, kinds = ("tally", "request_id", "item", "corrects", "click", "buy"), set()
@@ -202,7 +202,7 @@ def test_restarts_change_no_count_only_record_and_no_reported_example(tmp_path, 
             found = written(durable.step(rows, watermark_us), *columns)
             expected = step(steady, rows, min(durable.joiner.watermark_us + 1, AFTER_ALL))
             assert Counter(found) == Counter(written(expected, *columns))
-            kinds.update(one[0] for one in found)
+            kinds.update(row[0] for row in found)
     assert kinds == {"not", "shown", "acted"}
     assert steady.counts.candidates > 0
 

@@ -51,7 +51,8 @@ class LiveList(ListSource):
 def live_plan(folder, spec, sink):
     plan = plan_for(folder, 1, spec, sink)
     impressions, actions = (
-        LiveList(one.contents, one.rng, largest=9) for one in (plan.impressions, plan.actions)
+        LiveList(source.contents, source.rng, largest=9)
+        for source in (plan.impressions, plan.actions)
     )
     return replace(plan, impressions=impressions, actions=actions, commit_every_s=0.1)
 
@@ -74,11 +75,13 @@ def test_examples_and_served_values_survive_gathering_eviction_and_restarts(
         if has_ended:
             break
     assert lifetime > 47
-    examples = [one.filter(pa.compute.equal(one["tally"], "not")) for one in sink.batches]
+    examples = [batch.filter(pa.compute.equal(batch["tally"], "not")) for batch in sink.batches]
     assert examples_in(spec, examples) == expected(spec, *streams(1))
     for row in (row for batch in examples for row in batch.to_pylist()):
         name, data = served(row["event_ts_us"])
-        assert [row.get(one) for one in PACKED] == [data if one == name else None for one in PACKED]
+        assert [row.get(column) for column in PACKED] == [
+            data if column == name else None for column in PACKED
+        ]
 
 
 def test_the_first_chunk_is_joined_at_once_and_later_ones_at_the_next_commit(tmp_path):

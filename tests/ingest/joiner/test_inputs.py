@@ -91,15 +91,15 @@ def test_a_few_times_ahead_do_not_move_the_watermark_but_a_gap_does(
 ) -> None:
     times = [at + error_s * (at in wrong) for at in range(100)]
     source = LiveSource({"a": shown(*times)})
-    one = inputs(ManualClock(10**9 * S), source)
+    join_inputs = inputs(ManualClock(10**9 * S), source)
     try:
-        until(lambda: one.positions["0"]["a"] == 100, lambda: taken(one))
-        assert one.watermark_us() == (max(set(range(100)) - set(wrong)) - 1) * S
+        until(lambda: join_inputs.positions["0"]["a"] == 100, lambda: taken(join_inputs))
+        assert join_inputs.watermark_us() == (max(set(range(100)) - set(wrong)) - 1) * S
         source.contents["a"] += shown(*range(10**7, 10**7 + 5))
-        until(lambda: one.positions["0"]["a"] == 105, lambda: taken(one))
-        assert one.watermark_us() == (10**7 + 3) * S
+        until(lambda: join_inputs.positions["0"]["a"] == 105, lambda: taken(join_inputs))
+        assert join_inputs.watermark_us() == (10**7 + 3) * S
     finally:
-        one.close()
+        join_inputs.close()
 
 
 def test_the_watermark_is_that_of_the_stream_furthest_behind_until_it_is_idle() -> None:
@@ -135,8 +135,8 @@ def pass_in_silence(clock: ManualClock, found: JoinInputs, seconds: float) -> No
         clock.advance_s(passed_s)
         until(
             lambda: all(
-                one.quiet_from_s is not None and one.responded_s == clock.monotonic_s()
-                for one in found._partitions.values()
+                partition.quiet_from_s is not None and partition.responded_s == clock.monotonic_s()
+                for partition in found._partitions.values()
             ),
             lambda: found.take(0.001),
         )
@@ -216,13 +216,13 @@ def test_closing_ends_the_reader_of_a_stream_whose_writer_has_stopped() -> None:
 def test_a_clock_that_is_ahead_does_not_end_all_windows() -> None:
     clock = ManualClock(100 * S)
     source = LiveSource({"a": shown(50, 60, 4_000_000)})
-    one = inputs(clock, source)
+    join_inputs = inputs(clock, source)
     try:
-        until(lambda: taken(one), lambda: None)
-        assert one.watermark_us() == 59 * S
+        until(lambda: taken(join_inputs), lambda: None)
+        assert join_inputs.watermark_us() == 59 * S
     finally:
         source.is_over = True
-        one.close()
+        join_inputs.close()
 
 
 @pytest.mark.parametrize("later_s", [0.0, 60.0, 86_400.0])
@@ -238,7 +238,7 @@ def test_a_record_of_the_future_is_none_for_being_read_later(
             streams.stream("views").append(found)
         clock.advance_s(later_s)
         source = LogSource(tmp_path / "views", follow=False, is_timed=True)
-        one = JoinInputs(
+        join_inputs = JoinInputs(
             {"views": source},
             {},
             clock,
@@ -247,32 +247,32 @@ def test_a_record_of_the_future_is_none_for_being_read_later(
             idle_s=10.0,
             max_ahead_us=10 * S,
         )
-        read = one.take(TIMEOUT_S)
+        read = join_inputs.take(TIMEOUT_S)
         assert read is not None
-        assert one.newest_us == 1_000 * S
-        times = event_times(read.chunk.columns, one.latest_us)[1]
+        assert join_inputs.newest_us == 1_000 * S
+        times = event_times(read.chunk.columns, join_inputs.latest_us)[1]
         assert times.tolist() == [True, False, True]
-        one.close()
+        join_inputs.close()
 
 
 def test_partitions_that_come_later_are_read_too() -> None:
     clock = ManualClock(100 * S)
     source = LiveSource({"a": shown(50)})
-    one = inputs(clock, source)
+    join_inputs = inputs(clock, source)
     try:
         source.contents["b"] = shown(51)
         clock.advance_s(10.0)
         names: set[str] = set()
 
         def take() -> None:
-            found = one.take(0.05)
+            found = join_inputs.take(0.05)
             names.update([] if found is None else [found.chunk.span.partition])
 
         until(lambda: names == {"a", "b"}, take)
-        assert one.positions == {"0": {"a": 1, "b": 1}}
+        assert join_inputs.positions == {"0": {"a": 1, "b": 1}}
     finally:
         source.is_over = True
-        one.close()
+        join_inputs.close()
 
 
 @pytest.mark.parametrize("restart", [False, True])

@@ -50,11 +50,17 @@ actions = st.builds(
 @st.composite
 def deliveries(draw: st.DrawFn) -> list[list[Impression | Action]]:
     """Steps of records in any order, some of them several times."""
-    shown = {(one.request_id, one.item): one for one in draw(st.lists(impressions, max_size=9))}
-    timed = [Impression(one.request_id, one.item, draw(times)) for one in shown.values()]
-    each: list[Impression | Action] = [*timed, *draw(st.lists(actions, max_size=20))]
-    again = draw(st.lists(st.sampled_from(each), max_size=8)) if each else []
-    order = draw(st.permutations([*each, *again]))
+    shown = {
+        (impression.request_id, impression.item): impression
+        for impression in draw(st.lists(impressions, max_size=9))
+    }
+    timed = [
+        Impression(impression.request_id, impression.item, draw(times))
+        for impression in shown.values()
+    ]
+    events: list[Impression | Action] = [*timed, *draw(st.lists(actions, max_size=20))]
+    again = draw(st.lists(st.sampled_from(events), max_size=8)) if events else []
+    order = draw(st.permutations([*events, *again]))
     cuts = sorted(draw(st.lists(st.integers(0, len(order)), max_size=6)))
     return [list(order[a:b]) for a, b in zip([0, *cuts], [*cuts, len(order)], strict=True)]
 
@@ -68,11 +74,14 @@ def joined(
     for number, step in enumerate(steps):
         seen.update(step)
         to_come = [
-            one.event_ts_us for later in steps[number + 1 :] for one in later if one not in seen
+            event.event_ts_us
+            for later in steps[number + 1 :]
+            for event in later
+            if event not in seen
         ]
         output = joiner.step(
-            records([one for one in step if isinstance(one, Impression)]),
-            records([one for one in step if isinstance(one, Action)]),
+            records([event for event in step if isinstance(event, Impression)]),
+            records([event for event in step if isinstance(event, Action)]),
             min(to_come, default=200),
         )
         found.append(output.examples)
@@ -83,10 +92,10 @@ def joined(
 def split(
     steps: Sequence[Sequence[Impression | Action]],
 ) -> tuple[list[Impression], list[Action]]:
-    each = [one for step in steps for one in step]
+    events = [event for step in steps for event in step]
     return (
-        [one for one in each if isinstance(one, Impression)],
-        [one for one in each if isinstance(one, Action)],
+        [event for event in events if isinstance(event, Impression)],
+        [event for event in events if isinstance(event, Action)],
     )
 
 
@@ -118,10 +127,10 @@ def test_parts_together_write_what_one_joiner_writes(
     steps: list[list[Impression | Action]], parts: int
 ) -> None:
     spec = SPECS[0]
-    each = [joined(spec, steps, part, parts) for part in range(parts)]
-    found = examples_in(spec, [batch for _, batches in each for batch in batches])
+    results = [joined(spec, steps, part, parts) for part in range(parts)]
+    found = examples_in(spec, [batch for _, batches in results for batch in batches])
     assert found == expected(spec, *split(steps))
-    assert sum(joiner.counts.impressions for joiner, _ in each) == len(split(steps)[0])
+    assert sum(joiner.counts.impressions for joiner, _ in results) == len(split(steps)[0])
 
 
 def test_an_impression_that_comes_after_its_end_is_joined_once_while_it_is_remembered() -> None:
@@ -154,7 +163,10 @@ def test_a_chunk_longer_than_all_windows_loses_nothing() -> None:
     spec = JoinSpec((LabelSpec("click", "click", 10),), remember_us=20)
     joiner = Joiner(spec)
     shown = [Impression(f"r{at}", 0, at) for at in range(0, 200, 5)]
-    acted = [Action(one.request_id, 0, one.event_ts_us + 3, "click") for one in shown[::2]]
+    acted = [
+        Action(impression.request_id, 0, impression.event_ts_us + 3, "click")
+        for impression in shown[::2]
+    ]
     joiner.step(None, records(acted), 0)
     found = joiner.step(records(shown), None, 190).examples
     last = joiner.step(None, None, AFTER_ALL).examples
@@ -243,7 +255,7 @@ def test_many_impressions_are_joined_like_few() -> None:
         for i, late in zip(rng.integers(0, n, n // 10), rng.integers(0, 60, n // 10), strict=True)
     ]
     joiner, found = Joiner(spec), []
-    by_time = sorted(acted, key=lambda one: one.event_ts_us)
+    by_time = sorted(acted, key=lambda action: action.event_ts_us)
     at = 0
     for begin in range(0, n, 2_000):
         now = begin // 100 + 50
@@ -262,13 +274,13 @@ def expected_quickly(
     spec: JoinSpec, shown: Sequence[Impression], acted: Sequence[Action]
 ) -> object:
     by_request: dict[str, tuple[list[Impression], list[Action]]] = {}
-    for one in shown:
-        by_request.setdefault(one.request_id, ([], []))[0].append(one)
+    for impression in shown:
+        by_request.setdefault(impression.request_id, ([], []))[0].append(impression)
     for action in acted:
         by_request[action.request_id][1].append(action)
     total = expected(spec, [], [])
-    for each in by_request.values():
-        total.update(expected(spec, *each))
+    for events in by_request.values():
+        total.update(expected(spec, *events))
     return total
 
 

@@ -50,8 +50,11 @@ def test_partitions_hold_whole_requests_in_the_order_of_a_single_one(tmp_path: P
     sinks, single = [Partition() for _ in range(4)], ListSink()
     shown, acted = streams(1)
     shown = sorted(
-        {replace(one, event_ts_us=one.event_ts_us // 30 * 30) for one in shown},
-        key=lambda one: (one.event_ts_us, one.item),
+        {
+            replace(impression, event_ts_us=impression.event_ts_us // 30 * 30)
+            for impression in shown
+        },
+        key=lambda event: (event.event_ts_us, event.item),
     )
     for name, [first, *more] in (("several", sinks), ("single", [single])):
         plan = plan_for(tmp_path / name, 1, SPECS[0], first)
@@ -80,12 +83,16 @@ def test_partitions_hold_whole_requests_in_the_order_of_a_single_one(tmp_path: P
 def test_crashes_between_partitions_lose_and_repeat_nothing(tmp_path: Path, spec: JoinSpec) -> None:
     """Every restart adds a partition or changes the column. Every fifth response is reported as unused."""
     shown, acted = streams(2)
-    unused = {one.request_id: one.event_ts_us for one in shown if one.request_id[-1] in "05"}
-    acted = [one for one in acted if one.request_id not in unused]
+    unused = {
+        impression.request_id: impression.event_ts_us
+        for impression in shown
+        if impression.request_id[-1] in "05"
+    }
+    acted = [action for action in acted if action.request_id not in unused]
     if spec.policy == "fake_negatives":
         unused = {}  # its examples are written before a report can come
     reports = [Action(request, None, at_us, "unused") for request, at_us in unused.items()]
-    ordered = sorted([*acted, *reports], key=lambda one: one.event_ts_us)
+    ordered = sorted([*acted, *reports], key=lambda event: event.event_ts_us)
     actions = ListSource({"0": ordered}, np.random.default_rng(2))
     sinks = [Partition(rng=np.random.default_rng(n)) for n in range(5)]
     plan = replace(plan_for(tmp_path, 2, spec, sinks[0]), actions=actions)
@@ -97,7 +104,7 @@ def test_crashes_between_partitions_lose_and_repeat_nothing(tmp_path: Path, spec
             continue
         break
     assert crashes >= 3
-    used = [one for one in shown if one.request_id not in unused]
+    used = [impression for impression in shown if impression.request_id not in unused]
     assert examples_in(spec, (b for sink in sinks for b in sink.batches)) == expected(
         spec, used, acted
     )

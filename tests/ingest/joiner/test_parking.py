@@ -45,7 +45,7 @@ def traffic(seed):
         name, at_us = f"r{number}", number // 3 * 10 - 100
         if number % 3:
             times_us = [at_us] if number % 5 else [at_us, at_us + 90]
-            sent += [record(name, one, item=item) for one in times_us for item in range(4)]
+            sent += [record(name, time_us, item=item) for time_us in times_us for item in range(4)]
         else:
             sent += [*candidates(name, at_us), report(name, [3, 1, 0], at_us + number % 100)]
         for item, delay, value in rng.integers(5, size=(4, 3)).tolist():
@@ -63,10 +63,10 @@ def output(folder, spec, steps, restarts):
     else:
         with closing(JoinStore(folder)) as opened:
             joiner = restored(spec, JoinState(), opened, 0, 1)
-            joined = [step(joiner, *one) for one in steps]
+            joined = [step(joiner, *arguments) for arguments in steps]
     # An action is late instead of alone for as long as its finished impression stays in the table.
     counts = replace(joiner.counts, actions_late=0, actions_alone=0)
-    return [one.examples for one in joined], counts
+    return [result.examples for result in joined], counts
 
 
 @pytest.mark.parametrize("restarts", [False, True])
@@ -80,7 +80,7 @@ def test_parking_changes_neither_examples_nor_their_order(tmp_path, monkeypatch,
         monkeypatch.setattr(parked, "_TICK_BITS", 3)
         monkeypatch.setattr(parked, "_HASH_BITS", 61)
     assert output(tmp_path / "small", spec, traffic(seed), restarts) == wanted
-    assert sorted(one.name for one in (tmp_path / "small").iterdir()) == ["data.mdb", "lock"]
+    assert sorted(path.name for path in (tmp_path / "small").iterdir()) == ["data.mdb", "lock"]
 
 
 def test_memory_holds_a_bounded_table_and_an_address_per_waiting_request(tmp_path, monkeypatch):

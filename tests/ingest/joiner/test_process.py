@@ -39,7 +39,9 @@ SPECS = [
 ]
 # Each with the next one, and all others.
 CHANGES = [(SPECS[n - 1], SPECS[n]) for n in range(4)]
-OTHER_CHANGES = [(one, other) for one in SPECS for other in SPECS if (one, other) not in CHANGES]
+OTHER_CHANGES = [
+    (first, other) for first in SPECS for other in SPECS if (first, other) not in CHANGES
+]
 
 
 class CrashError(Exception):
@@ -73,7 +75,7 @@ def run(plan: JoinPlan) -> JoinerProcess:
         *((spec, n % 2) for n, spec in enumerate(SPECS)),
         *more((s, n) for s in SPECS for n in (2, 3)),
     ],
-    ids=lambda one: getattr(one, "policy", one),
+    ids=lambda value: getattr(value, "policy", value),
 )
 def test_a_crash_between_any_two_steps_loses_and_doubles_nothing(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, spec: JoinSpec, seed: int
@@ -89,7 +91,9 @@ def test_a_crash_between_any_two_steps_loses_and_doubles_nothing(
     assert replace(process.counts, **varying) == replace(whole, **varying)
     # After a restart an impression that has ended may not be known any more: what comes later for it is alone.
     shown, acted = streams(seed)
-    shown_us = {(one.request_id, one.item): one.event_ts_us for one in shown}
+    shown_us = {
+        (impression.request_id, impression.item): impression.event_ts_us for impression in shown
+    }
     late = [a for a in acted if a.event_ts_us > shown_us[a.request_id, a.item] + spec.close_us]
     assert whole.actions_alone == 0
     assert process.counts.actions_alone <= len(late)
@@ -116,8 +120,8 @@ def test_each_view_and_each_outcome_is_told_once_to_those_who_count(
     assert shown == {(s.request_id, s.item, s.event_ts_us): 1 for s in streams(1)[0]}
     final = expected(replace(spec, policy="wait", first_us=None), *streams(1))
     wanted = {
-        (one.request_id, one.item, name)
-        for one, labels, _ in final
+        (impression.request_id, impression.item, name)
+        for impression, labels, _ in final
         for name, value in labels
         if value and name in ("click", "purchase")
     }

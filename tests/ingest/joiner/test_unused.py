@@ -18,8 +18,8 @@ CLICK = (LabelSpec("click", "click", 10),)
 SHOWN = pa.record_batch({"request_id": [*"aabb"], "item": [1, 2, 1, 2], "event_ts_us": [5] * 4})
 
 
-def reports(*each: tuple[str | None, Any]) -> pa.RecordBatch:
-    rows = [{"request_id": request, "item": item} for request, item in each]
+def reports(*entries: tuple[str | None, Any]) -> pa.RecordBatch:
+    rows = [{"request_id": request, "item": item} for request, item in entries]
     return pa.RecordBatch.from_pylist(
         [{**row, "action": "unused", "event_ts_us": 6} for row in rows]
     )
@@ -27,7 +27,12 @@ def reports(*each: tuple[str | None, Any]) -> pa.RecordBatch:
 
 def written(joiner: Joiner, *steps: tuple[Any, Any], columns: Sequence[str] = ()) -> list[Any]:
     joined = [joiner.step(*step, 0) for step in steps] + [joiner.step(None, None, AFTER_ALL)]
-    rows = [row for one in joined if one.examples is not None for row in one.examples.to_pylist()]
+    rows = [
+        row
+        for result in joined
+        if result.examples is not None
+        for row in result.examples.to_pylist()
+    ]
     return [tuple(row[name] for name in ("request_id", "item", *columns)) for row in rows]
 
 

@@ -36,7 +36,7 @@ class MockCluster:
         self._owner = confluent_kafka.Producer(settings)
         found = self._owner.list_topics(timeout=CALL_TIMEOUT_S).brokers
         self.brokers = sorted(found)
-        self.servers = ",".join(f"{one.host}:{one.port}" for one in found.values())
+        self.servers = ",".join(f"{broker.host}:{broker.port}" for broker in found.values())
         folder = Path(confluent_kafka.__file__).parent.with_name("confluent_kafka.libs")
         libraries = list(folder.glob("librdkafka*"))
         if not libraries:

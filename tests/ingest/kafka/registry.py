@@ -55,7 +55,7 @@ class FakeRegistry:
         own = {key: schema[key] for key in ("schema", "schemaType", "references") if key in schema}
         if own.get("schemaType") == "AVRO":
             del own["schemaType"]
-        known = [number for number, one in self.schemas.items() if one == own]
+        known = [number for number, schema in self.schemas.items() if schema == own]
         number = known[0] if known else max(self.schemas, default=0) + 1
         self.schemas[number] = own
         versions = self.subjects.setdefault(subject, [])
@@ -74,7 +74,7 @@ class FakeRegistry:
                 if number not in self.schemas:
                     return 404, {"error_code": 40403, "message": "Schema not found"}
             case ["schemas", "ids", name, "subjects"]:
-                return 200, [one for one, ids in self.subjects.items() if int(name) in ids]
+                return 200, [subject for subject, ids in self.subjects.items() if int(name) in ids]
             case ["subjects", subject, "versions", version]:
                 if subject not in self.subjects:
                     return 404, {"error_code": 40401, "message": "Subject not found"}
@@ -101,8 +101,10 @@ class FakeRegistry:
         from confluent_kafka.schema_registry.avro import AvroSerializer
 
         named = [
-            SchemaReference(name, name, self.register(name, {"schema": json.dumps(one)})["version"])
-            for name, one in (references or {}).items()
+            SchemaReference(
+                name, name, self.register(name, {"schema": json.dumps(reference)})["version"]
+            )
+            for name, reference in (references or {}).items()
         ]
         whole = Schema(json.dumps(schema), "AVRO", named)
         return _writer(AvroSerializer(self.client(), whole, conf=settings))
@@ -112,7 +114,9 @@ class FakeRegistry:
         from confluent_kafka.schema_registry.protobuf import ProtobufSerializer
 
         write = _writer(ProtobufSerializer(kind, self.client(), settings))
-        return lambda one, *more: write(kind(**one) if isinstance(one, dict) else one, *more)
+        return lambda message, *more: write(
+            kind(**message) if isinstance(message, dict) else message, *more
+        )
 
 
 def _writer(serializer: Any) -> Callable[..., bytes]:
@@ -137,7 +141,7 @@ class _Handler(BaseHTTPRequestHandler):
             # As some gateways do, it repeats what it was sent.
             self._send(401, {"error_code": 401, "message": f"Unauthorized: {given}"})
         else:
-            path = [unquote(one) for one in url.path.split("/")[1:]]
+            path = [unquote(part) for part in url.path.split("/")[1:]]
             self._send(*(registry.response or registry.get(path, parse_qs(url.query))))
 
     def do_POST(self) -> None:
@@ -211,6 +215,6 @@ def compiled(**files: str) -> Callable[[str], Any]:
         assert protoc.main(["protoc", *options, *made]) == 0
         found = descriptor_pb2.FileDescriptorSet.FromString((folder / "made").read_bytes())
     pool: Any = descriptor_pool.DescriptorPool()
-    for one in found.file:
-        pool.Add(one)
+    for proto in found.file:
+        pool.Add(proto)
     return lambda name: message_factory.GetMessageClass(pool.FindMessageTypeByName(name))

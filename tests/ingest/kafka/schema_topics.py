@@ -57,7 +57,7 @@ def rows(chunks: Sequence[EventChunk]) -> list[dict[str, Any]]:
 
 
 def reasons(chunks: Sequence[EventChunk]) -> dict[int, str]:
-    return {one.offset: one.reason for chunk in chunks for one in chunk.rejected}
+    return {record.offset: record.reason for chunk in chunks for record in chunk.rejected}
 
 
 def head(registry: FakeRegistry, schema: Any) -> bytes:

@@ -39,7 +39,9 @@ class Contexts(FakeRegistry):
         self.rejection: tuple[int, Any] | None = None
 
     def add(self, context: str, subject: str, schema: Any, **references: str) -> int:
-        named = [{"name": name, "subject": one, "version": 1} for name, one in references.items()]
+        named = [
+            {"name": name, "subject": subject, "version": 1} for name, subject in references.items()
+        ]
         given = {"schema": json.dumps(schema), "references": named}
         return self.contexts[context].register(context + subject, given)["id"]
 
@@ -98,9 +100,11 @@ def test_an_id_is_looked_up_in_the_context_of_the_topic(
 def test_a_reference_is_looked_up_in_the_context_of_its_parent(
     topic: KafkaTopic, registry: Contexts, prefix: str, context: str
 ) -> None:
-    for one in ("", ":.eu:", ":.shared:"):
-        registry.add(one, "ids", record("Ids", **(RIGHT if one == context else SWAPPED)))
-        registry.add(one, "pair", record("Pair", ids="Ids"), Ids="ids")
+    for qualifier in ("", ":.eu:", ":.shared:"):
+        registry.add(
+            qualifier, "ids", record("Ids", **(RIGHT if qualifier == context else SWAPPED))
+        )
+        registry.add(qualifier, "pair", record("Pair", ids="Ids"), Ids="ids")
     schema = record("Click", pair="Pair")
     schema_id = registry.add(":.eu:", f"{topic.topic}-value", schema, Pair=f"{prefix}pair")
     assert decoded(topic, registry, schema_id, "pair.ids.user", "pair.ids.item") == [7, 4711]

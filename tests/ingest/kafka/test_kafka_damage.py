@@ -144,8 +144,10 @@ def test_whatever_is_flipped_or_cut_every_message_is_a_record_or_rejected(
     topics: Topics, shop: Any, payload: str, messages: int
 ) -> None:
     if payload == "avro":
-        write = topics.registry.avro(record("All", **{name: one[0] for name, one in AVRO.items()}))
-        good = write({name: one[1] for name, one in AVRO.items()})
+        write = topics.registry.avro(
+            record("All", **{name: case[0] for name, case in AVRO.items()})
+        )
+        good = write({name: case[1] for name, case in AVRO.items()})
     else:
         good = topics.registry.protobuf(shop("shop.Click"))(EVERYTHING)
     seed = seed_of()

@@ -25,7 +25,7 @@ OUT_OF_RANGE = 1
 
 def read_up_to(chunks: Iterator[EventChunk], end: int) -> None:
     """Read the first `end` messages, which may arrive in several fetches."""
-    assert next(one.span.end for one in chunks if one.span.end >= end) == end
+    assert next(chunk.span.end for chunk in chunks if chunk.span.end >= end) == end
 
 
 def wait_for_id(read: KafkaTopicSource, chunks: Iterator[EventChunk]) -> None:

@@ -57,7 +57,7 @@ def test_messages_without_a_value_are_passed_over_and_are_no_damage(cluster: Moc
     chunks = read(cluster, "compacted", values, columns=("id", "kafka.timestamp_ms"))
     assert ids(chunks) == [1, 3]
     assert [at for chunk in chunks for at in chunk.offsets.tolist()] == [1, 3]
-    assert [one.offset for chunk in chunks for one in chunk.rejected] == [4]
+    assert [record.offset for chunk in chunks for record in chunk.rejected] == [4]
     assert sum(chunk.skipped for chunk in chunks) == 3
     assert chunks[-1].span.end == 6
 
@@ -70,7 +70,7 @@ def test_a_topic_may_hold_nothing_but_messages_without_a_value(cluster: MockClus
 @pytest.mark.parametrize("payload", ["msgpack", "arrow"])
 def test_no_value_is_no_damage_in_any_payload(cluster: MockCluster, payload: str) -> None:
     chunks = read(cluster, f"deleted-{payload}", [None] * 3, payload=payload)
-    assert not [one for chunk in chunks for one in chunk.rejected]
+    assert not [record for chunk in chunks for record in chunk.rejected]
     assert sum(chunk.skipped for chunk in chunks) == chunks[-1].span.end
 
 
@@ -102,17 +102,17 @@ def test_json_behind_the_id_of_a_schema_is_read(
     cluster: MockCluster, head: bytes, *, is_mixed: bool
 ) -> None:
     heads = [b"" if is_mixed and at % 2 == 0 else head for at in range(6)]
-    values = [each + b'{"id": %d}' % at for at, each in enumerate(heads)]
+    values = [head + b'{"id": %d}' % at for at, head in enumerate(heads)]
     chunks = read(cluster, f"registry-{head.hex()}-{is_mixed}", values)
     assert ids(chunks) == list(range(6))
-    assert not [one for chunk in chunks for one in chunk.rejected]
+    assert not [record for chunk in chunks for record in chunk.rejected]
 
 
 def test_avro_and_protobuf_are_told_as_such(cluster: MockCluster) -> None:
     chunks = read(
         cluster, "binary", [avro, b'{"id": 1}', protobuf, b"{broken", confluent + b"{bad"]
     )
-    reasons = {one.offset: one.reason for chunk in chunks for one in chunk.rejected}
+    reasons = {record.offset: record.reason for chunk in chunks for record in chunk.rejected}
     assert ids(chunks) == [1]
     assert reasons.keys() == {0, 2, 3, 4}
     assert "Avro or Protobuf" in reasons[0]

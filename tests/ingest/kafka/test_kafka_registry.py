@@ -84,7 +84,7 @@ def until(
 
 
 def ids(chunks: Sequence[EventChunk]) -> list[int]:
-    assert not [one for chunk in chunks for one in chunk.rejected]
+    assert not [rejected for chunk in chunks for rejected in chunk.rejected]
     return [row["id"] for chunk in chunks for row in chunk.columns.to_pylist()]
 
 

@@ -42,9 +42,9 @@ def shop(topics: Topics) -> Any:
 
 
 def test_values_of_avro_are_those_that_json_has(topics: Topics) -> None:
-    write = topics.registry.avro(record("All", **{name: one[0] for name, one in AVRO.items()}))
-    message = write({name: one[1] for name, one in AVRO.items()})
-    assert rows(topics.read("avro", [message])) == [{name: one[2] for name, one in AVRO.items()}]
+    write = topics.registry.avro(record("All", **{name: case[0] for name, case in AVRO.items()}))
+    message = write({name: case[1] for name, case in AVRO.items()})
+    assert rows(topics.read("avro", [message])) == [{name: case[2] for name, case in AVRO.items()}]
 
 
 def test_what_lies_within_avro_has_a_dotted_name_also_by_a_reference(topics: Topics) -> None:
@@ -83,7 +83,7 @@ def test_what_lies_within_avro_has_a_dotted_name_also_by_a_reference(topics: Top
 def test_values_of_protobuf_are_those_that_json_has(topics: Topics, shop: Any) -> None:
     write = topics.registry.protobuf(shop("shop.Click"))
     found = rows(topics.read("protobuf", [write(EVERYTHING), write({})], PROTOBUF))
-    assert found == [{name: one[at] for name, one in PROTOBUF.items()} for at in (0, 1)]
+    assert found == [{name: case[at] for name, case in PROTOBUF.items()} for at in (0, 1)]
     known = topics.source("protobuf", [write({})], [*PROTOBUF, "user.age"]).known_columns()
     assert {*PROTOBUF, "user.age"} - {*known} == {"user.age"}
 
@@ -96,9 +96,11 @@ def test_a_field_of_proto2_is_missing_unless_it_says_a_default(topics: Topics) -
 
 def test_the_message_index_says_which_type_a_message_is_of(topics: Topics, shop: Any) -> None:
     first, second = (topics.registry.protobuf(shop(f"shop.Outer.{n}")) for n in ("First", "Second"))
-    one = first({"a": 1})
-    beyond = [one[:5] + index for index in (b"\x02\x08", b"\x02\x01", zigzag(1 << 40), b"\x04\x02")]
-    chunks = topics.read("protobuf", [one, second({"b": "x"}), *beyond], ["a", "b"])
+    message = first({"a": 1})
+    beyond = [
+        message[:5] + index for index in (b"\x02\x08", b"\x02\x01", zigzag(1 << 40), b"\x04\x02")
+    ]
+    chunks = topics.read("protobuf", [message, second({"b": "x"}), *beyond], ["a", "b"])
     assert rows(chunks) == [{"a": 1, "b": None}, {"a": None, "b": "x"}]
     assert Counter(reasons(chunks).values()) == {
         "of a type of message that its schema does not have": 4
@@ -142,7 +144,7 @@ def test_a_schema_with_only_one_public_import_stands_for_that_file(
         schema = {
             "schemaType": "PROTOBUF",
             "schema": base64.b64encode(file.SerializeToString()).decode(),
-            "references": [{"name": one, "subject": one, "version": 1} for one in public],
+            "references": [{"name": name, "subject": name, "version": 1} for name in public],
         }
         return topics.registry.register(name, schema)
 

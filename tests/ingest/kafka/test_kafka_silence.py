@@ -25,7 +25,7 @@ SOON = {"reconnect.backoff.ms": "1", "reconnect.backoff.max.ms": "50"}
 
 
 def at(*times_s: int) -> list[bytes]:
-    return [json.dumps({"event_ts_us": one * S}).encode() for one in times_s]
+    return [json.dumps({"event_ts_us": time_s * S}).encode() for time_s in times_s]
 
 
 def until(done: Callable[[], bool]) -> None:

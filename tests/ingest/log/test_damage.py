@@ -70,7 +70,7 @@ def test_after_damage_a_writer_goes_on_in_a_new_segment(
             assert log.end == 20
             assert f"{path} is damaged at byte" in caplog.text
             log.append(numbered(20))
-        assert [one.first for one in segments(tmp_path)] == [0, 20]
+        assert [segment.first for segment in segments(tmp_path)] == [0, 20]
         log_reader = LogReader(tmp_path)
         cursor, found = LogCursor(log_reader, 0), []
         end = log_reader.present_end()
@@ -79,8 +79,8 @@ def test_after_damage_a_writer_goes_on_in_a_new_segment(
         assert cursor.skip_lost() == 1
         rest = [n for _, records in cursor.batches(end) for n in records["n"].to_pylist()]
         assert rest[-1] == 20
-        for one in segments(tmp_path)[1:]:
-            one.path.unlink()
+        for segment in segments(tmp_path)[1:]:
+            segment.path.unlink()
 
 
 def test_segments_alone_are_a_log(tmp_path: Path) -> None:

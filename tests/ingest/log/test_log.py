@@ -253,7 +253,7 @@ def test_retention_keeps_what_a_consumer_needs(tmp_path: Path) -> None:
         log.remove_old()
         first = LogReader(tmp_path).first
         assert first > 300
-        assert sum(one.path.stat().st_size for one in segments(tmp_path)) <= 4_000 + 2_000
+        assert sum(segment.path.stat().st_size for segment in segments(tmp_path)) <= 4_000 + 2_000
     with pytest.raises(RecordsGoneError, match=f"starts at record {first}"):
         read(tmp_path, 155)
     assert read(tmp_path, first) == list(range(first, 400))
@@ -300,8 +300,8 @@ def test_a_reader_that_retention_has_overtaken_is_told(tmp_path: Path) -> None:
     reader = LogReader(tmp_path)
     cursor, end = LogCursor(reader, 0), reader.watermark()
     assert next(cursor.batches(end))[0] == 0
-    for one in segments(tmp_path)[:4]:
-        one.path.unlink()
+    for segment in segments(tmp_path)[:4]:
+        segment.path.unlink()
     with pytest.raises(RecordsGoneError):
         list(cursor.batches(end))
     assert cursor.skip_lost() > 0

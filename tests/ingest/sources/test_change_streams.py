@@ -58,7 +58,7 @@ def test_deletes_and_tombstones_are_skipped_and_not_rejected(tmp_path: Path, str
     [chunk] = source.read("x.jsonl", 0)
     assert chunk.offsets.tolist() == [0, 3, 5]
     assert [str(value) for value in chunk.columns[column].to_pylist()] == ["1", "1", "1"]
-    assert ([one.offset for one in chunk.rejected], chunk.skipped) == ([4], 2)
+    assert ([record.offset for record in chunk.rejected], chunk.skipped) == ([4], 2)
 
 
 @pytest.mark.parametrize("column", ["op", "before.clicked"])

@@ -183,4 +183,4 @@ def test_half_a_last_line_is_told_or_counts_where_nobody_goes_on_from_it(
     assert flat(read(files(path, reader())))[1] == []
     assert "ends with an incomplete record, which will be read once" in caplog.text
     rows, rejected = flat(read(files(path, reader(last_lines=LastLines(are_final=True)))))
-    assert ([offset for offset, _ in rows], [one.offset for one in rejected]) == ([0], [1])
+    assert ([offset for offset, _ in rows], [record.offset for record in rejected]) == ([0], [1])

@@ -114,7 +114,7 @@ def test_a_line_end_in_quotes_belongs_to_its_value_and_stray_quotes_cost_their_l
         (6, "7", '5" lamp'),
         (7, "8", "z"),
     ]
-    assert [one.offset for one in rejected] == [4]
+    assert [record.offset for record in rejected] == [4]
 
 
 def test_blanks_behind_the_delimiters_of_a_header_are_no_part_of_values(tmp_path: Path) -> None:

@@ -30,7 +30,11 @@ VALUES = [
     b"[" * 5_000 + b"]" * 5_000,
 ]
 LINES = [
-    *(b'{"%b": %b}' % (name.encode(), one) for name in (*SCHEMA.names, "other") for one in VALUES),
+    *(
+        b'{"%b": %b}' % (name.encode(), value)
+        for name in (*SCHEMA.names, "other")
+        for value in VALUES
+    ),
     *(b'{"%b": 1, "%b": 2}' % (name, name) for name in (b"n", b"x", b"other")),
     b'{"s": "a", "s": "b"}',
     b'{"n": 1, "n": null}',

@@ -31,7 +31,10 @@ if TYPE_CHECKING:
 BEGIN = datetime(2026, 3, 1, 22, tzinfo=UTC)
 IDS = ("driver_id", "profile.city", "attrs.os", "region", "day", "created")
 FEATURES = [
-    *({"name": one.replace(".", "_"), "kind": "categorical", "column": one} for one in IDS),
+    *(
+        {"name": column.replace(".", "_"), "kind": "categorical", "column": column}
+        for column in IDS
+    ),
     {"name": "tags", "kind": "multi_valued"},
     {"name": "rate", "kind": "numeric"},
 ]
@@ -85,7 +88,7 @@ def learned(plan: Any) -> dict[str, Any]:
 
 
 def keys_read(plan: Any) -> list[int]:
-    chunks = (one for name in plan.source.partitions() for one in plan.source.read(name, 0))
+    chunks = (chunk for name in plan.source.partitions() for chunk in plan.source.read(name, 0))
     return sorted(key for chunk in chunks for key in chunk.columns["driver_id"].to_pylist())
 
 

@@ -163,8 +163,8 @@ def test_a_value_means_the_same_wherever_chunks_are_cut(
     parts, _ = flat(read(jsonl_of(tmp_path, *records, select=names, chunk_rows=chunk_rows)))
     assert rejected == []
     assert len(whole) == len(records)
-    for (_, one), (_, other) in zip(whole, parts, strict=True):
-        assert {name: texts(value) for name, value in one.items()} == {
+    for (_, first), (_, other) in zip(whole, parts, strict=True):
+        assert {name: texts(value) for name, value in first.items()} == {
             name: texts(value) for name, value in other.items()
         }
 

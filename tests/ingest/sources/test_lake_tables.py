@@ -325,7 +325,7 @@ def test_files_with_string_views_can_be_sorted(tmp_path: Path) -> None:
     """delta-rs uses this type in the files that it rewrites."""
     view = pa.string_view()
     kinds: Any = {"user": view, "tags": pa.list_(view), "keyed": pa.map_(view, view)}
-    written = [{"user": one, "tags": [one], "keyed": [("k", one)]} for one in "ba"]
+    written = [{"user": user, "tags": [user], "keyed": [("k", user)]} for user in "ba"]
     pq.write_table(pa.Table.from_pylist(written, pa.schema(kinds)), tmp_path / "part.parquet")
     reader = OrderedReader(ParquetReader(select=list(kinds)), "user")
     assert rows(FileSource(find_files(str(tmp_path)), reader)) == written[::-1]

@@ -81,7 +81,10 @@ def test_an_object_that_is_never_closed_costs_itself(tmp_path: Path) -> None:
     path.write_text("".join(texts))
     rows, rejected = flat(read(files(path, JsonLinesReader(select=["id"]))))
     assert [row["id"] for _, row in rows] == [i for i in range(30) if i not in (3, 20)]
-    assert [(one.offset, one.reason) for one in rejected] == [(3, "not JSON"), (20, "not JSON")]
+    assert [(record.offset, record.reason) for record in rejected] == [
+        (3, "not JSON"),
+        (20, "not JSON"),
+    ]
 
 
 def test_an_object_beyond_the_limit_costs_itself(tmp_path: Path) -> None:
@@ -90,7 +93,9 @@ def test_an_object_beyond_the_limit_costs_itself(tmp_path: Path) -> None:
     path.write_text(json.dumps([{"id": 0}, long, {"id": 2}, {"id": 3}]))
     rows, rejected = flat(read(files(path, JsonLinesReader(select=["id"], max_record_bytes=1_000))))
     assert [row["id"] for _, row in rows] == [0, 2, 3]
-    assert [(one.offset, one.reason) for one in rejected] == [(1, "longer than 1000 bytes")]
+    assert [(record.offset, record.reason) for record in rejected] == [
+        (1, "longer than 1000 bytes")
+    ]
 
 
 @pytest.mark.parametrize("first", ['{"id": 0', '{"id": 0}{"id": 0}', '[{"id": 0}', '{"id": "0'])
@@ -100,7 +105,7 @@ def test_a_broken_first_line_does_not_change_how_others_are_read(
     path = tmp_path / "x.jsonl"
     path.write_text(first + '\n{"id": 1}\n{"id": 2}\n')
     rows, rejected = flat(read(files(path, JsonLinesReader(select=["id"]))))
-    assert ([row["id"] for _, row in rows], [one.offset for one in rejected]) == ([1, 2], [0])
+    assert ([row["id"] for _, row in rows], [record.offset for record in rejected]) == ([1, 2], [0])
 
 
 def test_an_empty_array_has_no_records(tmp_path: Path) -> None:

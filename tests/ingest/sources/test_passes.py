@@ -24,11 +24,11 @@ def test_a_pass_reads_the_same_records_under_names_of_its_own() -> None:
         for begin in (0, 4):
             plain, twice = list(source.read(name, begin)), list(again.read(f"{name}#2", begin))
             assert len(plain) == len(twice)
-            for one, other in zip(plain, twice, strict=True):
+            for first, other in zip(plain, twice, strict=True):
                 consistent(other)
-                assert other.span == replace(one.span, partition=f"{name}#2")
-                assert np.array_equal(other.offsets, one.offsets)
-                assert other.columns is one.columns or other.columns.equals(one.columns)
+                assert other.span == replace(first.span, partition=f"{name}#2")
+                assert np.array_equal(other.offsets, first.offsets)
+                assert other.columns is first.columns or other.columns.equals(first.columns)
                 assert {r.partition for r in other.rejected} <= {f"{name}#2"}
 
 
@@ -40,9 +40,9 @@ def test_a_skip_of_a_partition_holds_in_every_pass() -> None:
         source = SourcePass(ListSource({"a": 7, "b": 5}), number)
         stream = StreamReader(source, UNTIMED, columns=("value",), batch_size=4)
         batches = stream.read(source.partitions(), ())
-        for one in drop_skipped(batches, skips_in_pass(skips, number)):
-            for place in one.places.tolist():
-                name, offset = one.source_of(place)
+        for batch in drop_skipped(batches, skips_in_pass(skips, number)):
+            for place in batch.places.tolist():
+                name, offset = batch.source_of(place)
                 found.setdefault(name, []).append(offset)
     assert found == {
         "a#1": [0, 1, 4, 5, 6], "b#1": [0, 1, 2, 3, 4],

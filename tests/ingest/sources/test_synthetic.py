@@ -72,10 +72,10 @@ def test_a_record_depends_on_the_seed_and_its_number_alone(
 
 @pytest.mark.parametrize("kind", KINDS)
 def test_partitions_deal_out_one_and_the_same_stream(kind: str) -> None:
-    one = table(KINDS[kind](records=50)).to_pylist()
+    single = table(KINDS[kind](records=50)).to_pylist()
     three = KINDS[kind](records=50, partitions=3)
     dealt = [table(three, partition).to_pylist() for partition in three.partitions()]
-    assert [dealt[i % 3][i // 3] for i in range(50)] == one
+    assert [dealt[i % 3][i // 3] for i in range(50)] == single
 
 
 def test_the_click_rate_is_the_mean_true_probability_and_the_oracle_is_good() -> None:

@@ -117,9 +117,11 @@ class Iceberg:
 
     def expire(self) -> None:
         old = self.table.snapshots()[:-1]
-        self.table.maintenance.expire_snapshots().by_ids([one.snapshot_id for one in old]).commit()
-        for one in old:
-            Path(one.manifest_list.removeprefix("file://")).unlink()
+        self.table.maintenance.expire_snapshots().by_ids(
+            [snapshot.snapshot_id for snapshot in old]
+        ).commit()
+        for snapshot in old:
+            Path(snapshot.manifest_list.removeprefix("file://")).unlink()
 
 
 class Runs:
@@ -137,7 +139,9 @@ class Runs:
         return TableSource(
             table,
             ["id", "at", "click"],
-            ordered=lambda one: OrderedReader(one, self._order_by) if self._order_by else one,
+            ordered=lambda reader: (
+                OrderedReader(reader, self._order_by) if self._order_by else reader
+            ),
             event_time=EventTimeSpec(column="at", format="s") if self._timed else None,
             reopen=lambda: open_table(str(self._lake.path)),
         )
@@ -300,7 +304,7 @@ def test_row_hashes_depend_on_values_and_not_on_physical_types() -> None:
         ([[1, 2], [2, 1], [None], [], None], pa.list_(pa.int32()), pa.large_list(pa.int64())),
         (
             [{"a": 1}, {"b": 1}, {}, None],
-            *(pa.map_(pa.string(), one) for one in (pa.int8(), pa.int64())),
+            *(pa.map_(pa.string(), kind) for kind in (pa.int8(), pa.int64())),
         ),
         (
             [{"a": 1}, {}, None],
@@ -308,11 +312,11 @@ def test_row_hashes_depend_on_values_and_not_on_physical_types() -> None:
             pa.struct({"b": pa.string(), "a": pa.int64()}),
         ),
     ]
-    for values, one, other in cases:
-        hashes = row_hashes(pa.record_batch({"x": pa.array(values, one)}))
+    for values, first, other in cases:
+        hashes = row_hashes(pa.record_batch({"x": pa.array(values, first)}))
         shifted = row_hashes(pa.record_batch({"x": pa.array(values * 2, other)})[len(values) :])
-        assert hashes.tolist() == shifted.tolist(), one
-        assert len({*hashes}) == len(values), one
+        assert hashes.tolist() == shifted.tolist(), first
+        assert len({*hashes}) == len(values), first
     found = among(np.array([7, 3, 7, 7, 5], np.uint64), np.array([7, 5, 7, 9], np.uint64))
     assert found.tolist() == [True, False, True, False, True]
 

@@ -52,7 +52,7 @@ def test_a_file_that_is_no_part_of_the_log_is_named_once_and_passed_over(
     (tmp_path / f"{place}{name}").write_bytes(STRANGERS[name])
     source = log_of(tmp_path, reader)
     assert [row["user"] for row in rows(source)] == [row["user"] for row in rows(source)] == ["a"]
-    reported = [*source.recognise(()), *(one.getMessage() for one in caplog.records)]
+    reported = [*source.recognise(()), *(record.getMessage() for record in caplog.records)]
     assert len(reported) == 1
     assert f"{place}{name} " in reported[0]
     assert "is skipped" in reported[0]
@@ -68,7 +68,7 @@ def test_checksums_of_other_files_are_told_in_one_line(
     find = DataFileFinder(str(tmp_path))
     names = ["alone.md5", "day-0.csv", "day-1.csv", "day-2.csv"]
     assert [file.partition for file in find()] == [file.partition for file in find()] == names
-    [reported] = [one.getMessage() for one in caplog.records]
+    [reported] = [record.getMessage() for record in caplog.records]
     assert reported.startswith("skipping 3 checksum files, such as ")
 
 
@@ -116,7 +116,7 @@ def test_a_column_that_a_file_calls_otherwise_is_told_with_its_likely_name(
     source = log_of(tmp_path, LOG["csv"][0])
     assert [row["user"] for row in rows(source)] == ["a", None]
     note = f"day-2.csv has no column user; it has {other},"
-    assert [note in one.getMessage() for one in caplog.records] == [True]
+    assert [note in record.getMessage() for record in caplog.records] == [True]
     heads = [next(source.preview(name)) for name in source.partitions()]
     assert [note in (note_of(head) or "") for head in heads] == [False, True]
 

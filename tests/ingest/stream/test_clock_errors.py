@@ -53,7 +53,9 @@ def judged(
                 yield quiet_chunk("p", end)
 
     context = TimeContext(lambda: now_us, lambda: times[:16])
-    return np.concatenate([one.event_ts_us for one in timed(read, begin, TIMED, 30 * DAY, context)])
+    return np.concatenate(
+        [chunk.event_ts_us for chunk in timed(read, begin, TIMED, 30 * DAY, context)]
+    )
 
 
 def wrong(times: I64) -> list[int]:
@@ -119,7 +121,7 @@ def test_a_file_with_only_a_future_record_is_not_believed() -> None:
     reader = StreamReader(
         source, TIMED, columns=(), batch_size=64, max_jump_us=30 * DAY, clock=ManualClock(NOW)
     )
-    times = np.concatenate([one.event_ts_us for one in reader.read(source.partitions(), ())])
+    times = np.concatenate([batch.event_ts_us for batch in reader.read(source.partitions(), ())])
     assert sorted(times.tolist()) == [NO_TIME, *log(50).tolist()]
 
 
@@ -162,7 +164,7 @@ def reasons(values: list[int], unit: str) -> list[str]:
     reader = StreamReader(
         source, EventTimeSpec("ts", unit), columns=(), batch_size=64, max_jump_us=30 * DAY
     )
-    return [one.reason for batch in reader.read(["p"], ()) for one in batch.rejected]
+    return [record.reason for batch in reader.read(["p"], ()) for record in batch.rejected]
 
 
 @pytest.mark.parametrize(

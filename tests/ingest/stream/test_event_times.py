@@ -40,21 +40,25 @@ def disbelieved(
     listed = [None if time is None else int(time) for time in times]
     found = read(timed_source({"p": listed}, chunks or [8_192]), begin)
     at = begin
-    for each in found:
-        consistent(each.chunk)
-        assert each.chunk.span.begin == at
-        at = each.chunk.span.end
+    for timed_chunk in found:
+        consistent(timed_chunk.chunk)
+        assert timed_chunk.chunk.span.begin == at
+        at = timed_chunk.chunk.span.end
         for time, offset in zip(
-            each.event_ts_us.tolist(), each.chunk.offsets.tolist(), strict=True
+            timed_chunk.event_ts_us.tolist(), timed_chunk.chunk.offsets.tolist(), strict=True
         ):
             assert time < 0 or time == listed[offset]
-        assert all(listed[r.offset] is None for r in each.chunk.rejected)
+        assert all(listed[r.offset] is None for r in timed_chunk.chunk.rejected)
     assert at == max(begin, len(listed))
     return offsets_without_time(found)
 
 
 def offsets_without_time(found: Sequence[TimedChunk]) -> set[int]:
-    return {o for one in found for o in one.chunk.offsets[one.event_ts_us < 0].tolist()}
+    return {
+        o
+        for timed_chunk in found
+        for o in timed_chunk.chunk.offsets[timed_chunk.event_ts_us < 0].tolist()
+    }
 
 
 def log_of(seed: int, records: int, skew_s: int = 0) -> I64:
@@ -123,7 +127,7 @@ def test_a_partition_without_order_loses_nothing(seed: int, records: int, years:
 def test_without_a_limit_every_time_is_believed() -> None:
     times = [*log_of(1, 50).tolist(), ABSURD, 0]
     found = read(timed_source({"p": times}), max_jump_us=None)
-    assert [time for each in found for time in each.event_ts_us.tolist()] == times
+    assert [time for timed_chunk in found for time in timed_chunk.event_ts_us.tolist()] == times
 
 
 mixed = st.lists(
@@ -149,7 +153,9 @@ def test_verdicts_depend_on_neither_chunks_nor_where_reading_begins(
 
     def verdicts(chunk_sizes: list[int], at: int) -> dict[int, str]:
         found = read(timed_source({"p": listed}, chunk_sizes, bad), at)
-        unreadable = {r.offset: r.reason for each in found for r in each.chunk.rejected}
+        unreadable = {
+            r.offset: r.reason for timed_chunk in found for r in timed_chunk.chunk.rejected
+        }
         return unreadable | dict.fromkeys(offsets_without_time(found), "absurd")
 
     expected = {offset: why for offset, why in verdicts([8_192], 0).items() if offset >= begin}
@@ -201,14 +207,14 @@ def test_keys_never_fall_and_unusable_records_go_with_the_one_before() -> None:
     times = [None, 5, None, 3, 9, None]
     for chunk in (1, 2, 6):
         found = read(timed_source({"p": times}, [chunk]))
-        keys = [key for each in found for key in each.keys.tolist()]
+        keys = [key for timed_chunk in found for key in timed_chunk.keys.tolist()]
         assert keys == [BEFORE_ALL, 5, 5, 5, 9, 9]
 
 
 def test_a_stream_without_times_keeps_its_order() -> None:
     source = timed_source({"p": [9, 8, 7, 6]}, [3])
     found = list(timed(lambda offset: source.read("p", offset), 1, UNTIMED, JUMP))
-    assert [each.keys.tolist() for each in found] == [[0, 0, 0]]
+    assert [timed_chunk.keys.tolist() for timed_chunk in found] == [[0, 0, 0]]
 
 
 def test_what_was_read_before_an_error_comes_first() -> None:
@@ -217,7 +223,9 @@ def test_what_was_read_before_an_error_comes_first() -> None:
     found: list[TimedChunk] = []
     with pytest.raises(SourceError, match="p at record 9: torn"):
         found.extend(timed(lambda offset: source.read("p", offset), 0, TIMED, JUMP))
-    assert [offset for each in found for offset in each.chunk.offsets.tolist()] == list(range(9))
+    assert [
+        offset for timed_chunk in found for offset in timed_chunk.chunk.offsets.tolist()
+    ] == list(range(9))
 
 
 def test_a_partition_that_has_become_shorter_is_an_error_of_its_source() -> None:

@@ -66,7 +66,7 @@ def test_a_server_finds_a_near_vector_that_the_lists_have_dropped():
     random = np.random.default_rng(0)
     twin = described("twin", 0, random)
     crowd = [described(f"c{n}", 0, random) for n in range(600)]
-    events = [{"user": one["item"], "item": one["item"]} for one in crowd]
+    events = [{"user": record["item"], "item": record["item"]} for record in crowd]
     model = model_with("vector").fit(table([twin, *crowd, *events, twin | {"item": "given"}]))
     assert "twin" not in inputs_of(model, "nobody", "given")
     assert model.similar("given", k=1).items == ("twin",)
@@ -81,7 +81,7 @@ def inputs_of(model, user, *history):
     users = np.array([fid(retrieval.state.user_slot, user)], np.uint64)
     requests = Requests.of(users, np.array([engine.event_ts_us / 1e6]), pull({USERS: users})[USERS])
     found = retrieval.retrieve(requests, 10, pull)
-    names = [one.name for source in retrieval.sources for one in source.inputs]
+    names = [feature.name for source in retrieval.sources for feature in source.inputs]
     known = {fid(0, item): item for item in ("twin", *"abcde")}
     return {
         known[item]: dict(zip(names, found.x[1:, at], strict=True))
@@ -117,7 +117,7 @@ def test_a_job_has_only_the_sources_that_it_can_use():
     def sources(*features):
         model = trilith.Model("recommender", features=list(features))
         engine = model.fit({"user": [1], "item": [2], "price": [3.0]})._engine("test")
-        return [type(one).__name__ for one in engine.spec.make_model().retrieval.sources]
+        return [type(source).__name__ for source in engine.spec.make_model().retrieval.sources]
 
     assert sources() == sources("price")
     assert {*sources({"name": "price", "kind": "categorical"})} - {*sources()} == {

@@ -37,13 +37,13 @@ def test_pages_cover_all_items_that_are_neither_seen_nor_hidden(tmp_path):
         serving(resolve(load_job(tmp_path / "served.yaml"))) as run,
         trilith.Client(run.addresses, timeout_s=60.0) as client,
     ):
-        for one in (model, client):
+        for recommender in (model, client):
             items = []
             for page in range(1, 12):
-                items += one.recommend({"user": "ada"}, 50, exclude=items).items
+                items += recommender.recommend({"user": "ada"}, 50, exclude=items).items
                 assert len(items) == min(50 * page, 500)
             assert {*map(int, items)} == {*range(100, 600)}
-            assert len(one.similar(3, 650).items) == 650
+            assert len(recommender.similar(3, 650).items) == 650
 
 
 @pytest.mark.parametrize("repeats", [False, True])
@@ -66,7 +66,7 @@ def test_an_item_expires_by_the_time_of_its_own_latest_record(kind):
     def log(hours):
         rows = [{"item": i, "brand": "b", "time": BEGIN_S + HOUR_S * h} for i, h in hours.items()]
         event = {"user": "bo", "click": 1}  # odd items have only catalog updates
-        return [one | (dict.fromkeys(event) if one["item"] % 2 else event) for one in rows]
+        return [row | (dict.fromkeys(event) if row["item"] % 2 else event) for row in rows]
 
     features = ["user", {"name": "item", "kind": "categorical", "ttl": "10h"}]
     features += [{"name": "brand", "kind": "categorical", "attribute_of": "item"}]

@@ -40,7 +40,7 @@ def play(model, likes, rounds, first=0, context=lambda _: {}):
                 user, slate, lambda item, user=user: likes(user, item), **context(user)
             )
         model.partial_fit(records)
-    return sum(one["click"] for one in records) / 20
+    return sum(record["click"] for record in records) / 20
 
 
 @pytest.mark.parametrize("shards", [1, 2])

@@ -82,8 +82,8 @@ def test_inputs_have_the_shares_within_each_request():
     write_inputs(x.reshape(-1), related, scores, np.array([0, 5, 5, 205]), out.reshape(-1))
     for own, whole in ((slice(5), 0.05), (slice(5, 205), 1)):
         shares = [
-            np.log(whole * one / one.sum() + 1e-5) + 5
-            for one in (np.exp(scores[own]), related[own])
+            np.log(whole * weights / weights.sum() + 1e-5) + 5
+            for weights in (np.exp(scores[own]), related[own])
         ]
         assert pytest.approx(np.array([0 * shares[0], *shares, *x[:, own]]), abs=1e-5) == out[own].T
 

@@ -80,7 +80,7 @@ def test_requests_follow_a_guest_through_login_and_logout():
 def test_a_replayed_login_moves_the_same_history_after_the_guests_shard_has_applied_it():
     state, pull = state_of(fitted([(None, "c", item) for item in range(1, 9)], history=4))
     ids = [(state.user_slot, "ann"), (state.guest_slot, "c"), (state.item_slot, 9)]
-    user, guest, item = (np.array([fid(*one)], np.uint64) for one in ids)
+    user, guest, item = (np.array([fid(*key)], np.uint64) for key in ids)
 
     def login(offset, pull):
         empty, spans = np.empty((1, 0), np.float32), (Span("p", offset, offset + 1),)

@@ -29,7 +29,7 @@ def zeros(count):
 def neighbors_row(pairs, size=8):
     row, entries = np.zeros((1, 3 + 3 * size), np.float32), np.zeros((len(pairs), 3), np.float32)
     entries.view(np.uint32)[:, :2] = (
-        np.array([one for one, _ in pairs]).view(np.uint32).reshape(-1, 2)
+        np.array([item for item, _ in pairs]).view(np.uint32).reshape(-1, 2)
     )
     entries[:, 2] = [weight for _, weight in pairs]
     tables.AddNeighbors().add(row, zeros(len(pairs)), entries)
@@ -61,8 +61,8 @@ def test_a_list_fades_and_drops_its_lightest_entry(count):
             del kept[min(kept, key=kept.get)]
         kept[item] = kept.get(item, 0) + weight
         left = 1 / (1 + weight / 1_000)
-        kept, total = {one: w * left for one, w in kept.items()}, (total + weight) * left
-    expected = {one: weight / (total + 2) for one, weight in kept.items()}
+        kept, total = {item: w * left for item, w in kept.items()}, (total + weight) * left
+    expected = {item: weight / (total + 2) for item, weight in kept.items()}
     assert shares_in(neighbors_row(pairs)) == pytest.approx(expected, rel=1e-3)
 
 
@@ -76,7 +76,7 @@ def test_a_history_keeps_the_latest_distinct_items(events):
         kept = sorted([entry, *(e for e in kept if e[0] != item)], key=lambda e: -e[1])[:4]
     found = Requests.of(np.ones(1, np.uint64), np.zeros(1), history_row(events, 4))
     columns = found.items, found.times_s, found.counts, found.weights
-    assert [*zip(*(one[0, : len(kept)].tolist() for one in columns), strict=True)] == kept
+    assert [*zip(*(column[0, : len(kept)].tolist() for column in columns), strict=True)] == kept
     assert (found.items[0, len(kept) :] == -1).all()
     assert found.forgotten[0] == len(events) - sum(entry[2] for entry in kept)
 
@@ -94,13 +94,13 @@ def test_counts_decay_whatever_the_order_of_events(events):
     assert tables.doubles(row)[0].tolist() == pytest.approx(expected)
 
 
-@given(st.lists(st.tuples(items, st.floats(-9, 9)), min_size=1, unique_by=lambda one: one[1]))
+@given(st.lists(st.tuples(items, st.floats(-9, 9)), min_size=1, unique_by=lambda pair: pair[1]))
 def test_the_best_items_are_kept_with_their_highest_scores(entries):
     row, (ids, scores) = np.zeros((1, 16), np.float32), np.array(entries).T
     tables.KeepBest().add(row, zeros(len(entries)), tables.entries_of(ids + 1, scores))
-    highest = dict(sorted(entries, key=lambda one: one[1]))
-    expected = dict(sorted(highest.items(), key=lambda one: -one[1])[:4])
-    assert {one - 1: s for one, s in tables.doubles(row).reshape(-1, 2) if one} == expected
+    highest = dict(sorted(entries, key=lambda pair: pair[1]))
+    expected = dict(sorted(highest.items(), key=lambda pair: -pair[1])[:4])
+    assert {key - 1: s for key, s in tables.doubles(row).reshape(-1, 2) if key} == expected
 
 
 @settings(max_examples=300)
@@ -111,7 +111,7 @@ def test_an_event_is_paired_with_its_users_earlier_items(events):
     earlier, expected, before_first = defaultdict(list), [], []
     for user, item, weight in events:
         before_first.append([*earlier[user]])
-        others = [one for one in earlier[user] if one != item]
+        others = [key for key in earlier[user] if key != item]
         for distance, other in enumerate(others[:BEFORE], 1):
             expected.append((2 * item + 1, other, weight / math.sqrt(distance)))
             expected += [(2 * other, item, weight / distance)] if distance <= AFTER else []
@@ -123,8 +123,10 @@ def test_an_event_is_paired_with_its_users_earlier_items(events):
     first = np.zeros((min(len(events), 9), width), np.float32)
     given = users, words_of(entries), weights, words_of(first)
     count = find_pairs(np.zeros(2 * width, np.uint32), width, *given, *found)
-    assert [*zip(found[0][:count], found[1][:count], strict=True)] == [one[:2] for one in expected]
-    assert found[2][:count].tolist() == pytest.approx([one[2] for one in expected])
+    assert [*zip(found[0][:count], found[1][:count], strict=True)] == [
+        entry[:2] for entry in expected
+    ]
+    assert found[2][:count].tolist() == pytest.approx([entry[2] for entry in expected])
     requests = Requests.of(users[:9], zeros(len(first)), first)
     assert [row[row >= 0].tolist() for row in requests.items] == before_first[:9]
 
@@ -172,7 +174,7 @@ def test_neighbors_sum_the_shares_of_the_latest_items_lists(seed, monkeypatch):
     }
     stored = dict(zip(STATE.list_keys(np.array([*lists])).tolist(), lists.values(), strict=True))
     histories = [random.permutation(ITEMS)[:length].tolist() for length in (3, 0, 22)]
-    rows = np.vstack([history_row([(one, 0, 1) for one in own[::-1]]) for own in histories])
+    rows = np.vstack([history_row([(key, 0, 1) for key in own[::-1]]) for own in histories])
     requests = Requests.of(np.ones(3, np.uint64), np.zeros(3), rows)
     pool = Pool(3, 7, requests.items[:, :2])
     pool.add(np.full((3, 1), 7), 1)
@@ -190,8 +192,8 @@ def test_neighbors_sum_the_shares_of_the_latest_items_lists(seed, monkeypatch):
                     shares = share * np.array([k == 0, 0.7**k, 0.97**k / 4, k == 1])
                     expected[other][5 * side :][:5] += [*shares, math.sqrt(shares[1])]
                     expected[other][10] += 1
-        new = [one for one in expected if one not in (7, *history[:2])]
-        new.sort(key=lambda one: -expected[one] @ [0, 1, 1, 0, 0, 0, 0.5, 0.5, 0, 0, 0])
+        new = [key for key in expected if key not in (7, *history[:2])]
+        new.sort(key=lambda key: -expected[key] @ [0, 1, 1, 0, 0, 0, 0.5, 0.5, 0, 0, 0])
         found = pool.items[r, : pool.counts[r]].tolist()
         assert sorted(found[before[r] :]) == sorted(new[:6])
         for at, item in enumerate(found):

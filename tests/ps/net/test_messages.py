@@ -79,8 +79,8 @@ def pushes(draw: st.DrawFn) -> Push:
         rows=rows,
         dense=dense_of(draw),
         state={
-            f"@{table}": StateUpdate(one.fids[::-1], floats(draw, len(one.fids), draw(sizes)))
-            for table, one in rows.items()
+            f"@{table}": StateUpdate(update.fids[::-1], floats(draw, len(update.fids), draw(sizes)))
+            for table, update in rows.items()
         },
     )
 
@@ -372,7 +372,9 @@ def every_error() -> list[PsError]:
     for kind in vars(ps_errors).values():
         if isinstance(kind, type) and issubclass(kind, PsError):
             taken = getattr(kind.__init__, "__annotations__", {})
-            arguments = [facts[one] for name, one in taken.items() if name != "return"]
+            arguments = [
+                facts[annotation] for name, annotation in taken.items() if name != "return"
+            ]
             made.append(kind(*(arguments or ["what to do"])))
     return made
 

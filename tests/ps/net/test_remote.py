@@ -107,7 +107,7 @@ def test_pushes_in_flight_are_applied_in_the_order_begun(
     # Collected elsewhere, and the last first.
     receipts: list[object] = []
     collecting = threading.Thread(
-        target=lambda: receipts.extend(one.result() for one in reversed(in_flight))
+        target=lambda: receipts.extend(future.result() for future in reversed(in_flight))
     )
     collecting.start()
     collecting.join(DEADLINE_S)
@@ -124,7 +124,7 @@ def test_order_is_kept_by_many_senders_of_their_own_partitions(
 
     def work(partition: str) -> None:
         ends = [handle.begin_push(make_push(k, k, k + 1, partition=partition)) for k in range(25)]
-        assert all(one.result().applied for one in ends)
+        assert all(future.result().applied for future in ends)
 
     threads = [threading.Thread(target=work, args=(partition,)) for partition in partitions]
     for thread in threads:
@@ -144,7 +144,7 @@ def test_a_push_of_several_partitions_arrives_whole(
     push = replace(make_push(1, 0, 10), spans=spans)
     assert handle.push(push).applied
     assert not handle.push(push).applied
-    assert [one.spans for one in held.pushed] == [spans, spans]
+    assert [push.spans for push in held.pushed] == [spans, spans]
     assert handle.positions() == {"p": 10, "q/ä": 3}
     with pytest.raises(PositionGapError) as raised:
         handle.push(replace(push, spans=(Span("p", 10, 20), Span("q/ä", 0, 3))))

@@ -170,10 +170,10 @@ def test_a_fence_holds_over_failover_and_restore(world: World) -> None:
     world.seal(server)
     world.save(server)
     again = world.started("b")
-    for one in (server, again):
+    for instance in (server, again):
         with pytest.raises(StaleGenerationError):
-            push(one, 1, 1, generation=6)
-        assert push(one, 1, 1, generation=7)
+            push(instance, 1, 1, generation=6)
+        assert push(instance, 1, 1, generation=7)
 
 
 def test_what_is_sealed_already_is_not_sealed_again(world: World) -> None:

@@ -54,7 +54,7 @@ def test_blocks_that_are_read_in_pieces_restore_and_compact_whole(world, monkeyp
     compact(world.location, first, memory_bytes=4_000)
     manifest = replace(manifest, shards=(replace(first, base=first.cursor, blocks=()), second))
     found = restore_shards(world.location, manifest, specs(2))
-    assert [one.digest() for one in found] == [one.digest() for one in job.shards]
+    assert [shard.digest() for shard in found] == [shard.digest() for shard in job.shards]
 
 
 def test_a_damaged_block_yields_no_piece(world, monkeypatch):

@@ -84,8 +84,8 @@ def test_whoever_leads_everything_is_learned_once(
                     for again in range(leader.positions().get("p", 0), step):
                         assert push(leader, seed, again)
         expected = Shard(SPEC)
-        for one in range(step):
-            expected.push(make_push(seed, one, one + 1))
+        for offset in range(step):
+            expected.push(make_push(seed, offset, offset + 1))
         assert leader.digest() == expected.digest()
         world.close()
 

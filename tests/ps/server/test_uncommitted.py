@@ -35,7 +35,7 @@ def taken(held: UncommittedBlocks, after: Cursor) -> Shard:
     _, blocks = held.take(after)
     reader = Shard(SPEC)
     if blocks:
-        block = merge_blocks([one.block for one in blocks])
+        block = merge_blocks([entry.block for entry in blocks])
         assert (block.follows, block.cursor) == (after, held.end)
         if after == Cursor(0, 0):
             reader.apply(block)
@@ -90,9 +90,9 @@ def test_what_was_sealed_later_is_left_for_later() -> None:
     for block in blocks:
         held.add(block, {})
     _, first = held.take(Cursor(0, 0), upto=3)
-    assert [one.block.epoch for one in first] == [1, 2, 3]
+    assert [entry.block.epoch for entry in first] == [1, 2, 3]
     _, rest = held.take(Cursor(3, 0), upto=4)
-    assert [one.block.epoch for one in rest] == [4]
+    assert [entry.block.epoch for entry in rest] == [4]
     # Where no block ends there any more, nothing may be left behind.
     _, merged = held.take(Cursor(0, 0), upto=7)
     assert len(merged) == 4
@@ -105,7 +105,7 @@ def test_a_block_that_does_not_follow_is_rejected() -> None:
         held.add(blocks[2], {})
     held.bridge(Cursor(2, 0))
     held.add(blocks[2], {})
-    merged = merge_blocks([one.block for one in held.take(Cursor(0, 0))[1]])
+    merged = merge_blocks([entry.block for entry in held.take(Cursor(0, 0))[1]])
     assert (merged.follows, merged.cursor) == (Cursor(0, 0), Cursor(3, 0))
 
 

@@ -49,8 +49,8 @@ def pruned(
 ) -> tuple[list[int], int]:
     """The epochs that would be deleted, and how many are of uncertain age."""
     inventory = Inventory(
-        manifests={each.at: each for each in manifests},
-        manifest_files={each.at: None for each in manifests},  # type: ignore[misc]
+        manifests={manifest.at: manifest for manifest in manifests},
+        manifest_files={manifest.at: None for manifest in manifests},  # type: ignore[misc]
     )
     policy = KeepSection(age_s=LIMIT_S, **limits)
     found = plan(inventory, policy, now_us=clock.now_us(), ages=ages)
@@ -84,7 +84,7 @@ def test_memory_is_bounded_by_the_checkpoints_that_are_kept(age_s: float | None)
         clock.pass_s(1)
         kept = [*kept[-4:], make_manifest(epoch, [], created_us=clock.now_us())]
         ages.record(kept[-1])
-        inventory = Inventory(manifests={each.at: each for each in kept})
+        inventory = Inventory(manifests={manifest.at: manifest for manifest in kept})
         plan(inventory, KeepSection(age_s=age_s), now_us=clock.now_us(), ages=ages)
     assert len(ages) == len(kept)
 

@@ -28,10 +28,10 @@ if TYPE_CHECKING:
 
 def put(location: Location, *manifests: Manifest) -> None:
     """Commits with files of 10 bytes in the place of blocks and bases."""
-    for one in manifests:
-        for name in names_of(one):
+    for manifest in manifests:
+        for name in names_of(manifest):
             location.write(name, [bytes(10)])
-        location.write(manifest_name(one.at), [encode_manifest(one)])
+        location.write(manifest_name(manifest.at), [encode_manifest(manifest)])
 
 
 @pytest.mark.system
@@ -161,14 +161,14 @@ def test_a_late_commit_of_a_fenced_writer_is_older(location: Location) -> None:
 
 def inventory(manifests: list[Manifest], bases: list[int] | None = None) -> Inventory:
     """Shard 0's files are all there."""
-    chains = [one.shards[0] for one in manifests]
-    blocks = {(0, at): 1 for one in chains for at in one.blocks}
-    based = [one.base for one in chains if one.base is not None]
+    chains = [manifest.shards[0] for manifest in manifests]
+    blocks = {(0, at): 1 for shard in chains for at in shard.blocks}
+    based = [shard.base for shard in chains if shard.base is not None]
     based += [Cursor(epoch, 1) for epoch in bases or []]
     return Inventory(
         blocks=blocks,
         bases=dict.fromkeys([(0, at) for at in based], 1),
-        manifests={one.at: one for one in manifests},
+        manifests={manifest.at: manifest for manifest in manifests},
     )
 
 

@@ -43,8 +43,8 @@ def server() -> Iterator[Dialect]:
 @pytest.fixture
 def dialect(server: Dialect) -> Dialect:
     """What the server does; it has no files."""
-    for one in dataclasses.fields(Dialect):
-        setattr(server, one.name, getattr(Dialect(), one.name))
+    for field in dataclasses.fields(Dialect):
+        setattr(server, field.name, getattr(Dialect(), field.name))
     return server
 
 
@@ -62,12 +62,12 @@ def test_a_file_is_created_once_whatever_becomes_of_the_condition(
     dialect: Dialect, condition: str
 ) -> None:
     dialect.condition = condition
-    one, other = opened(), opened()
+    first, other = opened(), opened()
     for name in ("claims/a", "claims/b"):
-        assert one.create(name, b"first")
+        assert first.create(name, b"first")
         assert not other.create(name, b"second")
-        assert not one.create(name, b"third")
-        assert one.create(name, b"first")  # as a client does whose answer was lost
+        assert not first.create(name, b"third")
+        assert first.create(name, b"first")  # as a client does whose answer was lost
         assert other.read(name) == b"first"
 
 

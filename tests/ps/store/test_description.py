@@ -53,14 +53,14 @@ def users(**changes: Any) -> ShardSpec:
 
 
 def test_shards_are_described_together() -> None:
-    one, other = spec(dense=(WEIGHTS,)), spec(dense=(BIAS,), shard=1)
-    assert describe([one, other]) == STORED
+    first, other = spec(dense=(WEIGHTS,)), spec(dense=(BIAS,), shard=1)
+    assert describe([first, other]) == STORED
     assert STORED.tables["users"].slots == {
         1: "kept 60 s, admitted after 3 occurrences",
         2: "kept for ever, all admitted",
     }
     assert STORED.dense["w"].state_size == 8
-    for wrong in ([], [one, spec(seed=1)], [one, users(width=2)]):
+    for wrong in ([], [first, spec(seed=1)], [first, users(width=2)]):
         with pytest.raises(SpecError):
             describe(wrong)
 

@@ -19,9 +19,9 @@ def synced(tmp_path, monkeypatch):
 
     def sync(fd):
         path = next(
-            each
-            for each in (tmp_path, *tmp_path.rglob("*"))
-            if os.path.samestat(each.stat(), os.fstat(fd))
+            path
+            for path in (tmp_path, *tmp_path.rglob("*"))
+            if os.path.samestat(path.stat(), os.fstat(fd))
         )
         content = sorted(os.listdir(path)) if path.is_dir() else path.stat().st_size  # noqa: PTH208
         calls.append((str(path.relative_to(tmp_path)).partition("-")[0], content))

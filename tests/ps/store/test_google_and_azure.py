@@ -143,9 +143,9 @@ def test_a_file_is_created_on_the_condition_that_there_is_none(
     with served() as (port, conditions):
         monkeypatch.setenv("STORAGE_EMULATOR_HOST", f"http://127.0.0.1:{port}")
         monkeypatch.setenv("AZURE_STORAGE_CONNECTION_STRING", AZURE.format(port=port))
-        one, other = (open_location(f"{scheme}://bucket/store") for _ in range(2))
-        assert one.create("claims/a", b"first")
+        first, other = (open_location(f"{scheme}://bucket/store") for _ in range(2))
+        assert first.create("claims/a", b"first")
         assert not other.create("claims/a", b"second")
-        assert one.create("claims/b", b"first")
+        assert first.create("claims/b", b"first")
         assert other.read("claims/a") == b"first"
         assert conditions == [condition] * 3

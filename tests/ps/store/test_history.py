@@ -25,7 +25,7 @@ def ages(minutes, keep=KEEP):
             )
             for at in plan(found, keep, now_us=made.created_us).checkpoints:
                 del kept[at]
-            yield sorted(now - one.created_us // 60_000_000 for one in kept.values())
+            yield sorted(now - manifest.created_us // 60_000_000 for manifest in kept.values())
 
 
 def test_few_checkpoints_cover_a_day():

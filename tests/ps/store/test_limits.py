@@ -59,7 +59,7 @@ def stamped(*seconds):
 
 
 def planned(manifests, keep, now_s, size=10, **options):
-    by_cursor = {each.at: each for each in manifests}
+    by_cursor = {saved.at: saved for saved in manifests}
     inventory = Inventory({}, {(0, at): size for at in by_cursor}, by_cursor, by_cursor)
     return plan(inventory, keep, now_us=round(now_s * SECOND_US), **options)
 
@@ -67,7 +67,7 @@ def planned(manifests, keep, now_s, size=10, **options):
 def kept_ages(ages_s, keep, **options):
     manifests = stamped(*(10_000 - age_s for age_s in ages_s))
     gone = planned(manifests, keep, 10_000, **options).checkpoints
-    return [age_s for age_s, each in zip(ages_s, manifests, strict=True) if each.at not in gone]
+    return [age_s for age_s, saved in zip(ages_s, manifests, strict=True) if saved.at not in gone]
 
 
 def test_clocks_may_differ_by_a_minute():
@@ -128,7 +128,7 @@ def test_the_first_128_mib_and_two_of_six_copies_are_kept(size, kept):
 )
 def test_thinning_drops_the_checkpoint_with_the_closest_neighbors_first(copies, kept):
     manifests = stamped(*(10_000 - age_s for age_s in (0, 10, 11, 12, 100, 1_000)))
-    by_cursor = {each.at: each for each in manifests}
+    by_cursor = {saved.at: saved for saved in manifests}
     inventory = Inventory({}, {(0, at): 1 << 30 for at in by_cursor}, by_cursor)
     found = size_limit.within_copies(inventory, {*by_cursor}, (), copies, lambda _: {*by_cursor})
     ages_s = sorted(10_000 - by_cursor[at].created_us // SECOND_US for at in found)

@@ -95,11 +95,11 @@ def test_files_are_listed_by_name_with_their_sizes(location: Location) -> None:
 
 
 def test_another_location_sees_a_new_file_at_once(url: str) -> None:
-    one, other = open_location(url), open_location(url)
+    first, other = open_location(url), open_location(url)
     assert names(other, "claims") == []
-    one.write("claims/a", [b"x"])
+    first.write("claims/a", [b"x"])
     assert names(other, "claims") == ["claims/a"]
-    one.delete(["claims/a"])
+    first.delete(["claims/a"])
     assert names(other, "claims") == []
     with pytest.raises(FileMissingError):
         other.size("claims/a")

@@ -137,7 +137,7 @@ def test_an_abandoned_compaction_leaves_nothing_and_runs_again_later(tmp_path, m
         with saved.maintenance.abandoning():
             resumed.set()
             with saved.maintenance.paused():
-                assert not [one for one in (tmp_path / BASES).rglob("*") if one.is_file()]
+                assert not [path for path in (tmp_path / BASES).rglob("*") if path.is_file()]
                 assert saved.maintenance.error is None
         saved.save(1)
         until(lambda: bases(saved.location))
@@ -188,7 +188,7 @@ def test_a_compaction_that_fails_is_not_tried_at_every_commit(
     saved.save(10)
     assert len(tried) == 1
     assert saved.maintenance.error == "compaction failed: ZeroDivisionError: a defect"
-    assert len([one for one in caplog.records if one.exc_info]) == 1
+    assert len([record for record in caplog.records if record.exc_info]) == 1
     saved.maintenance.close(DEADLINE_S)  # which the wait does not hold up
     assert not _compacting() - others
 
@@ -216,8 +216,8 @@ def test_each_kind_of_failure_is_told_once_and_pruning_goes_on(
     saved = Saved(str(tmp_path), failing(policy, first_s=1e-4))
     saved.save(1)
     until(lambda: not errors and saved.maintenance.error is None)
-    reported = [one.getMessage() for one in caplog.records if "failed" in one.getMessage()]
-    assert [one.split(";")[0] for one in reported] == [
+    reported = [record.getMessage() for record in caplog.records if "failed" in record.getMessage()]
+    assert [message.split(";")[0] for message in reported] == [
         "compaction failed: no room",
         "compaction failed: ZeroDivisionError: a defect",
     ]
@@ -337,7 +337,9 @@ def test_small_changes_are_merged_without_rewriting_the_model(saved: Saved) -> N
         assert (restarted.error, bases(location)) == (None, [base])
         for block in feed.read(0, 1, follower.cursor) if step % 13 == 0 else ():
             follower.apply(block)
-    assert all(one.whole and not one.faults for one in verify(location).checkpoints)
+    assert all(
+        checkpoint.whole and not checkpoint.faults for checkpoint in verify(location).checkpoints
+    )
     *_, merged = (name for name in names_of(newest) if name.endswith(".merged"))
     for manifest in (newest, catalog.chain_without(newest, [merged])):
         [restored] = restore_shards(location, manifest, [saved.shard.spec])

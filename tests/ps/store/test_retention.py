@@ -33,13 +33,13 @@ FILE_BYTES = 10
 
 
 def put(location: Location, manifests: Iterable[Manifest]) -> None:
-    for one in manifests:
-        for shard in one.shards:
+    for manifest in manifests:
+        for shard in manifest.shards:
             if shard.base is not None:
                 location.write(base_name(shard.shard, shard.base), [bytes(FILE_BYTES)])
             if shard.blocks:
                 location.write(block_name(shard.shard, shard.blocks[-1]), [bytes(FILE_BYTES)])
-        location.write(manifest_name(one.at), [encode_manifest(one)])
+        location.write(manifest_name(manifest.at), [encode_manifest(manifest)])
 
 
 def history(epochs: int = 12, every: int = 4, shards: int = 2) -> list[Manifest]:
@@ -150,14 +150,14 @@ def test_a_pinned_checkpoint_is_kept(store: Location) -> None:
 def test_the_living_writers_chains_are_kept(store: Location) -> None:
     """Whether a checkpoint names it yet or not."""
     anew = [ShardChain(shard, Cursor(9, 2), ()) for shard in range(3)]
-    for one in anew:
-        store.write(base_name(one.shard, Cursor(9, 2)), [bytes(FILE_BYTES)])
+    for renewed in anew:
+        store.write(base_name(renewed.shard, Cursor(9, 2)), [bytes(FILE_BYTES)])
     back = [chain(shard, 4, [5, 6]) for shard in range(2)]
     found = prune(
         CheckpointCatalog(store), KeepSection(checkpoints=1), now_us=START_US, chains=[*anew, *back]
     )
     assert epochs(store) == [12]
-    left = {base_name(one.shard, Cursor(9, 2)) for one in anew}
+    left = {base_name(renewed.shard, Cursor(9, 2)) for renewed in anew}
     left |= {block_name(shard, Cursor(epoch, 1)) for shard in range(2) for epoch in (5, 6)}
     assert left <= set(names(store))
     assert not left & set(found.files)
@@ -330,7 +330,9 @@ def test_after_any_history_exactly_the_needed_files_are_kept(tmp_path: Path, see
             n_bytes = draw.choice([None, draw.randint(1, 500)])
             policy = KeepSection(checkpoints=checkpoints, bytes=n_bytes)
             prune(catalog, policy, now_us=START_US)
-            manifests = [one for one in manifests if one.at in catalog.survey().manifests]
+            manifests = [
+                manifest for manifest in manifests if manifest.at in catalog.survey().manifests
+            ]
             pinned = set(catalog.survey().pins.values())
             left = [checkpoint.at for checkpoint in catalog.checkpoints()]
             assert pinned | {at} <= set(left)
@@ -338,8 +340,8 @@ def test_after_any_history_exactly_the_needed_files_are_kept(tmp_path: Path, see
             epochs(location)
             needed = {
                 name
-                for one in catalog.survey().manifests.values()
-                for c in one.shards
+                for manifest in catalog.survey().manifests.values()
+                for c in manifest.shards
                 for name in [
                     *([base_name(c.shard, c.base)] if c.base else []),
                     *(block_name(c.shard, b) for b in c.blocks),

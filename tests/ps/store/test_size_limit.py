@@ -36,7 +36,7 @@ def prunings(times_s, per_base, model=lambda _: GIB, keep=KEEP, pinned=()):
                 del kept[at]
             for name in planned.files:
                 del (bases if name.endswith("base") else blocks)[0, cursor_of(name)]
-            yield size, sorted(now_s - one.created_us // 10**6 for one in kept.values())
+            yield size, sorted(now_s - manifest.created_us // 10**6 for manifest in kept.values())
 
 
 @pytest.mark.parametrize("per_base", [1, 8])
@@ -76,9 +76,9 @@ def test_snapshots_do_not_displace_other_checkpoints():
 
 def dropped(chains, blocks, bases, rows=0):
     """Return the epochs that pruning deletes, given one chain for each epoch and the files' sizes by epoch."""
-    made = [make_manifest(at, [one], created_us=at * 10**6) for at, one in enumerate(chains, 1)]
+    made = [make_manifest(at, [shard], created_us=at * 10**6) for at, shard in enumerate(chains, 1)]
     kept = {manifest.at: replace(manifest, rows={"default": rows}) for manifest in made}
-    files = ({(0, Cursor(at, 1)): size for at, size in one.items()} for one in (blocks, bases))
+    files = ({(0, Cursor(at, 1)): size for at, size in sizes.items()} for sizes in (blocks, bases))
     planned = plan(Inventory(*files, kept, kept), KEEP, now_us=made[-1].created_us)
     return [at.epoch for at in planned.checkpoints]
 

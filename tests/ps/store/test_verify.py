@@ -57,8 +57,8 @@ def fill(location: Location) -> None:
     create_snapshot(CheckpointCatalog(location), "good", Cursor(2, 1), now_us=7)
 
 
-def put(location: Location, one: Manifest) -> None:
-    location.write(manifest_name(one.at), [encode_manifest(one)])
+def put(location: Location, manifest: Manifest) -> None:
+    location.write(manifest_name(manifest.at), [encode_manifest(manifest)])
 
 
 def whole(report: StoreVerification) -> list[int]:

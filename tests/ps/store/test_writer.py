@@ -72,11 +72,11 @@ def test_headers_of_some_shards_extend_only_their_chains(saved: Saved) -> None:
     written = WrittenEpoch(
         {0: first, 1: second}, n_first + n_second, 7, b"w", {"p": ((3, 4),)}, {"t": 9}
     )
-    one = saved.writer.commit(written)
-    assert one.at == Cursor(7, 1)
-    assert (one.worker, one.skips, one.rows) == (b"w", {"p": ((3, 4),)}, {"t": 9})
-    assert one.aligned
-    assert one.bytes_written == n_first + n_second
+    manifest = saved.writer.commit(written)
+    assert manifest.at == Cursor(7, 1)
+    assert (manifest.worker, manifest.skips, manifest.rows) == (b"w", {"p": ((3, 4),)}, {"t": 9})
+    assert manifest.aligned
+    assert manifest.bytes_written == n_first + n_second
     saved.learn(1, 1)
     header, n_bytes = saved.write(1, 9)
     two = saved.writer.commit(WrittenEpoch({1: header}, n_bytes, 9))
@@ -85,17 +85,17 @@ def test_headers_of_some_shards_extend_only_their_chains(saved: Saved) -> None:
     assert two.positions == {"p": 1}
     assert two.worker == b"w"  # as it was told last
     restored = restore_shards(saved.location, CheckpointCatalog(saved.location).read(two.at), SPECS)
-    assert [one.digest() for one in restored] == [one.digest() for one in saved.shards]
+    assert [shard.digest() for shard in restored] == [shard.digest() for shard in saved.shards]
 
 
 def test_a_manifest_without_new_blocks_repeats_the_previous_one(saved: Saved) -> None:
     saved.learn(0, 0)
     saved.learn(1, 0)
     headers = {shard: saved.write(shard, 3)[0] for shard in (0, 1)}
-    one = saved.writer.commit(WrittenEpoch(headers, 1, 3, b"w"))
+    first = saved.writer.commit(WrittenEpoch(headers, 1, 3, b"w"))
     two = saved.writer.commit(WrittenEpoch({}, 0, 8))
     assert two.at == Cursor(8, 1)
-    assert (two.shards, two.event_ts_us, two.worker) == (one.shards, one.event_ts_us, b"w")
+    assert (two.shards, two.event_ts_us, two.worker) == (first.shards, first.event_ts_us, b"w")
     assert two.ingest_us is None
 
 

@@ -175,8 +175,8 @@ def _wait_until_passed_over(client: PredictClient, target: str) -> None:
 
 
 def test_a_server_that_hangs_costs_a_hedged_call_little() -> None:
-    with make_world().server() as one, _child() as child:
-        targets = [child.target, one.target]
+    with make_world().server() as server, _child() as child:
+        targets = [child.target, server.target]
         with PredictClient(targets, timeout_s=DEADLINE_S, hedge_after_s=0.05) as client:
             wait_until_used(client, *targets)
             child.kill(signal.SIGSTOP)
@@ -191,8 +191,8 @@ def test_a_server_that_hangs_costs_a_hedged_call_little() -> None:
 def test_a_server_that_hangs_costs_one_deadline_and_is_then_passed_over(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    with make_world().server() as one, _child() as child:
-        targets = [child.target, one.target]
+    with make_world().server() as server, _child() as child:
+        targets = [child.target, server.target]
         with PredictClient(targets, timeout_s=DEADLINE_S) as client:
             wait_until_used(client, *targets)
             child.kill(signal.SIGSTOP)
@@ -224,11 +224,11 @@ def test_a_server_that_hangs_costs_one_deadline_and_is_then_passed_over(
 
 
 def test_a_target_without_a_server_does_not_use_up_the_deadline() -> None:
-    with make_world().server() as one, losing() as nowhere:
-        with PredictClient([nowhere, one.target], timeout_s=DEADLINE_S) as client:
+    with make_world().server() as server, losing() as nowhere:
+        with PredictClient([nowhere, server.target], timeout_s=DEADLINE_S) as client:
             for _ in range(4):
                 _predict(client)
-        assert predicted(one) == 4
+        assert predicted(server) == 4
 
 
 class Targets:

@@ -77,21 +77,23 @@ def test_the_default_policy_follows_its_formula(n, spread) -> None:
     for request in range(20):
         logits, deviations = rng.integers(40, 43, n) * 1.0, spread * rng.random(n)
         slate, left = choose(Explore(places=4), logits, deviations, str(request)), [*range(n)]
-        for one, propensity in zip(slate.candidates, slate.propensities, strict=True):
+        for candidate, propensity in zip(slate.candidates, slate.propensities, strict=True):
             bounds = (logits + policies.DEVIATIONS * deviations)[left]
             temperature = max(policies.TEMPERATURE * deviations[left][bounds.argmax()], 1e-6)
             soft = np.exp((bounds - bounds.max()) / temperature)
             best = logits[left] == logits[left].max()
             g, e = policies.GREEDY_SHARE, policies.UNIFORM_SHARE
             expected = (1 - g - e) * soft / soft.sum() + g * best / best.sum() + e / len(left)
-            assert propensity == pytest.approx(expected[left.index(one)])
-            left.remove(one)
+            assert propensity == pytest.approx(expected[left.index(candidate)])
+            left.remove(candidate)
 
 
 @pytest.mark.parametrize("seed", [0, 1], ids=["impression sample", "traffic split"])
 def test_the_random_share_is_independent_of_other_hashes(seed) -> None:
     ids = [str(i) for i in range(4_000) if xxhash.xxh3_64_intdigest(b"%d" % i, seed) < 1 << 62]
-    are_random = [choose(Explore(), LOGITS, DEVIATIONS, one, 0.25).is_random for one in ids]
+    are_random = [
+        choose(Explore(), LOGITS, DEVIATIONS, request_id, 0.25).is_random for request_id in ids
+    ]
     assert np.mean(are_random) == pytest.approx(0.25, abs=0.05)
 
 

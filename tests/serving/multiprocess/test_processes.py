@@ -45,8 +45,8 @@ def test_a_message_brings_arrays_and_files() -> None:
     with pytest.raises(OSError, match="pipe"):
         theirs.send(1)
     theirs.end()
-    for one in (read, write, file):
-        os.close(one)
+    for descriptor in (read, write, file):
+        os.close(descriptor)
 
 
 @pytest.mark.parametrize("hang_timeout_s", [5.0, 120.0])

@@ -32,9 +32,9 @@ def requests(draw):
 @settings(max_examples=100, deadline=None)
 @given(requests(), st.randoms())
 def test_columns_hold_the_values_sent(sent, rng):
-    parsed = [READER.decode(named_request(*one).SerializeToString()) for one in sent]
-    assert all(isinstance(one, WireRequest) for one in parsed)
-    shown = [(number, at) for number, one in enumerate(sent) for at in range(len(one[1]))]
+    parsed = [READER.decode(named_request(*request).SerializeToString()) for request in sent]
+    assert all(isinstance(request, WireRequest) for request in parsed)
+    shown = [(number, at) for number, request in enumerate(sent) for at in range(len(request[1]))]
     rng.shuffle(shown)
     columns = columns_of(parsed, *np.array(shown).T)
     for name in NAMES:

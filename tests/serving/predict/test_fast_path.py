@@ -130,8 +130,8 @@ def test_both_ways_give_the_same_predictions(
     if packed:
         request = packed_request(context, columns)
     else:
-        each = [{name: column[i] for name, column in columns.items()} for i in range(3)]
-        request = named_request(context, each)
+        candidates = [{name: column[i] for name, column in columns.items()} for i in range(3)]
+        request = named_request(context, candidates)
     body = request.SerializeToString()
     found, expected = WAYS[kind].directly(body), WAYS[kind].ordinarily(body)
     assert found is not None

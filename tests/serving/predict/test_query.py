@@ -119,7 +119,7 @@ def test_values_of_several_types_are_one_feature() -> None:
         query = read_query(request, rules, NOW_US)
         times = np.full(query.size, query.event_ts_us)
         found = SPEC.extract(query.candidates, times, query.context).columns["item"]
-        assert [[each] for each in found.fids.tolist()] == expected
+        assert [[value] for value in found.fids.tolist()] == expected
 
 
 def test_a_feature_that_no_candidate_has_may_come_as_an_empty_column() -> None:

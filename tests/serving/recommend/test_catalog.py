@@ -63,7 +63,10 @@ def test_groups_find_nearly_all_of_the_best_after_every_item_has_moved() -> None
     tastes = rng.standard_normal((20, 7), np.float32)
     assert (
         np.mean(
-            [np.isin(items.best(one, 20, items.is_there), groups.best(one, 40)) for one in tastes]
+            [
+                np.isin(items.best(taste, 20, items.is_there), groups.best(taste, 40))
+                for taste in tastes
+            ]
         )
         > 0.95
     )

@@ -37,7 +37,7 @@ def trained(kind, selection=None, *, has_attributes=False, **serve):
     if has_attributes:
         log |= {
             "author": np.where(items < 280, 0, items % 4 + 1),
-            "tags": [[one % 3, 3 + one % 2] for one in items],
+            "tags": [[item % 3, 3 + item % 2] for item in items],
         }
         features += [
             {"name": "author", "kind": "categorical", "attribute_of": "item"},
@@ -55,7 +55,9 @@ def trained(kind, selection=None, *, has_attributes=False, **serve):
 
 
 def show(model, user, items, click):
-    model.partial_fit([{"user": user, "item": one, "position": 0, "click": click} for one in items])
+    model.partial_fit(
+        [{"user": user, "item": item, "position": 0, "click": click} for item in items]
+    )
 
 
 @pytest.mark.system
@@ -95,7 +97,7 @@ def test_a_new_item_without_attributes_has_the_last_position_until_its_trial_end
     model.partial_fit([{"user": None, "item": "lamp", "click": None}])
     for user in ("ada", "bo", "cy"):
         slates = [model.recommend(user, 10, explore=GREEDY, request_id=n) for n in range(20)]
-        found, *more = (one for one in slates if "lamp" in one.items)
+        found, *more = (slate for slate in slates if "lamp" in slate.items)
         assert len(more) < 5  # a lone item is in a tenth of the slates
         assert (found.items[-1], found.reasons[-1], found.slate.propensities[-1]) == (
             "lamp",
@@ -124,8 +126,8 @@ def test_the_propensity_of_a_trial_is_its_frequency():
     model = trilith.Model("recommender", label="click", serve=serve).fit({"item": range(12)})
     show(model, "ada", range(6), 0)
     found = [model.recommend("ada", 1, request_id=n) for n in range(300)]
-    counts = Counter(one.items for one in found)
-    chances = {one.items: one.slate.propensities[0] for one in found}
+    counts = Counter(result.items for result in found)
+    chances = {result.items: result.slate.propensities[0] for result in found}
     assert sum(chances.values()) == pytest.approx(1, abs=0.03)
     assert chances[("9",)] > 5 * chances[("0",)]
     for items, chance in chances.items():
@@ -133,17 +135,19 @@ def test_the_propensity_of_a_trial_is_its_frequency():
 
 
 @pytest.mark.system
-@pytest.mark.parametrize(("kind", "selection"), [*((one, {}) for one in KINDS), ("fm", None)])
+@pytest.mark.parametrize(("kind", "selection"), [*((kind, {}) for kind in KINDS), ("fm", None)])
 def test_caps_fill_the_slate_from_the_whole_catalog_and_pages_never_repeat(kind, selection):
     model = trained(kind, selection, has_attributes=True)
     items = [*map(int, model.recommend("ada", 12, max_per={"author": 2}).items)]
-    assert Counter(0 if one < 280 else one % 4 + 1 for one in items) == dict.fromkeys(range(5), 2)
+    assert Counter(0 if item < 280 else item % 4 + 1 for item in items) == dict.fromkeys(
+        range(5), 2
+    )
     items = (
         [*map(int, model.similar(1, 9, max_per={"tags": 2}).items)]
         if kind != "bandit"
         else items[:1]
     )
-    assert max(Counter(tag for one in items for tag in (one % 3, 3 + one % 2)).values()) <= 2
+    assert max(Counter(tag for item in items for tag in (item % 3, 3 + item % 2)).values()) <= 2
     items, page = [], ""
     for _ in range(5):
         found = model.recommend("ada", 70, page=page)

@@ -40,7 +40,7 @@ def test_only_new_incremental_updates_count_as_synced_and_as_stale():
     assert (status.rows, status.newest_event_ts_us, status.last_error) == (0, None, "no leader")
     assert replica.apply(block(1, {1: 1.0}, base=True, ingest_us=0))
     second = block(2, {2: 1.0, 3: 1.0}, ingest_us=7_500_000)
-    assert [replica.apply(each) for each in (second, second, block(1, base=True))] == [1, 0, 0]
+    assert [replica.apply(update) for update in (second, second, block(1, base=True))] == [1, 0, 0]
     size_bytes = replica.synced.size_bytes
     assert replica.apply(block(3, {4: 1.0, 5: 1.0}))
     stats = replica.stats()

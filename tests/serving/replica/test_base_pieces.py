@@ -43,7 +43,9 @@ def test_a_standby_equals_a_leader_that_trained_and_evicted_between_pieces(monke
     for step in range(10):
         push([shard], step)
     leader = leading(shard)
-    assert max(len(one.fids) for p in leader.base(ManualClock()) for one in p.tables.values()) < 30
+    assert (
+        max(len(delta.fids) for p in leader.base(ManualClock()) for delta in p.tables.values()) < 30
+    )
 
     def pieces():
         for step, piece in enumerate(leader.base(ManualClock()), 10):
@@ -52,7 +54,7 @@ def test_a_standby_equals_a_leader_that_trained_and_evicted_between_pieces(monke
             if step % 3 == seed % 3:
                 (leader.seal if rng.random() < 0.5 else leader.cut)(None, 0)
 
-    bootstrap = StandbyBootstrap(None, lambda one, _: one, None, spec, 1, None, newest=False)
+    bootstrap = StandbyBootstrap(None, lambda shard, _: shard, None, spec, 1, None, newest=False)
     standby = bootstrap.from_base(pieces())
     assert standby.cursor.epoch > 4, "more blocks were published than the log keeps"
     leader.seal(None, 0)
@@ -94,11 +96,11 @@ def test_a_reshard_frees_old_shards_early_and_serves_every_row_even_if_interrupt
     replica, child = (replica_of(specs(2), ManualClock(), shared=True) for _ in range(2))
     replica.when_changed(lambda shards: child.switch(rows.shard_set(*shared(shards))))
     replica.reshard(bases(job))
-    old = [weakref.ref(one.memory) for one in replica.readers("factors")]
+    old = [weakref.ref(reader.memory) for reader in replica.readers("factors")]
     loading = replica.load(bases(trained(3)), replica.stores)
     for is_freed in ([False, False], [True, False]):
         replica.switch(next(loading))
-        assert [one() is None for one in old] == is_freed
+        assert [ref() is None for ref in old] == is_freed
         assert not any(map(replica.follows, (2, 3)))
         assert_equal(child, job)
     for count in (5, 2, 1):
@@ -112,6 +114,6 @@ def test_a_reshard_frees_old_shards_early_and_serves_every_row_even_if_interrupt
 def test_a_starting_replica_reports_the_rows_read_so_far():
     [shard], replica, seen = trained(1).shards, replica_of(specs(1), ManualClock()), []
     pieces = leading(shard).base(ManualClock())
-    replica.apply_base(0, (seen.append(replica.stats().rows) or one for one in pieces))
+    replica.apply_base(0, (seen.append(replica.stats().rows) or piece for piece in pieces))
     factors, linear = (len(shard.table(name)) for name in ("factors", "linear"))
     assert seen == [0, 0, factors, factors + linear]

@@ -260,11 +260,11 @@ def test_applying_a_block_twice_changes_nothing(
 ) -> None:
     r = replica()
     blocks = [block(e, rows, gone, base=b) for e, (rows, gone, b) in enumerate(steps, start=1)]
-    for one in blocks:
-        r.apply(one)
+    for update in blocks:
+        r.apply(update)
     before, version = _state(r), r.version()
     repeated = [blocks[i] for i in again if i < len(blocks)]
-    assert not any(r.apply(one) for one in repeated)
+    assert not any(r.apply(update) for update in repeated)
     np.testing.assert_array_equal(_state(r), before)
     assert r.version() == version
     assert r.stats().blocks_ignored == len(repeated)

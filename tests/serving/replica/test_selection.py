@@ -100,7 +100,7 @@ def test_a_selection_has_every_table_that_a_replica_holds() -> None:
     events = UniqueEvents("event", None).table_spec()
     spec = ShardSpec("m", (TABLES[1], events, *name_tables({1: None})))
     assert dict(served_selection([spec]).tables) == dict.fromkeys(stores_of([spec]), ())
-    assert {one.name for one in spec.tables} - stores_of([spec]).keys() == {events.name}
+    assert {table.name for table in spec.tables} - stores_of([spec]).keys() == {events.name}
 
 
 def test_a_selected_block_has_nothing_else() -> None:
@@ -110,7 +110,7 @@ def test_a_selected_block_has_nothing_else() -> None:
     found = Selection((("factors", ()),), HALF).of(block)
     assert block.filters
     assert not found.filters
-    assert [one.state.size for one in found.dense.values()] == [0] * len(block.dense)
+    assert [delta.state.size for delta in found.dense.values()] == [0] * len(block.dense)
     assert list(found.tables) == ["factors"]
     rows, fids = found.tables["factors"], block.tables["factors"].fids
     np.testing.assert_array_equal(rows.fids, fids[buckets_of(fids) >= HALF.first])
@@ -186,7 +186,7 @@ def test_a_replica_process_receives_no_optimizer_state(
 ) -> None:
     def specs(shards: int) -> list[ShardSpec]:
         return [
-            replace(spec, tables=tuple(replace(one, rule=AdaGrad()) for one in spec.tables))
+            replace(spec, tables=tuple(replace(table, rule=AdaGrad()) for table in spec.tables))
             for spec in make_specs(shards)
         ]
 
@@ -195,7 +195,7 @@ def test_a_replica_process_receives_no_optimizer_state(
     process = make_process(leaders, coordinator, specs=specs)
     prepare = process.replica._prepare
     monkeypatch.setattr(
-        process.replica, "_prepare", lambda one: received.append(one) or prepare(one)
+        process.replica, "_prepare", lambda block: received.append(block) or prepare(block)
     )
     leaders.learn(2)
     leaders.seal()

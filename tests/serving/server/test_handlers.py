@@ -41,7 +41,9 @@ pytestmark = pytest.mark.system
 
 MANY = {"item_id": list(range(40, 60)), "price": [2.5] * 20}
 # Requests for these go the direct way.
-PLAIN = FeatureSpec(tuple(one for one in SPEC.features if not isinstance(one, MultiValued)))
+PLAIN = FeatureSpec(
+    tuple(feature for feature in SPEC.features if not isinstance(feature, MultiValued))
+)
 
 
 @dataclass

@@ -170,12 +170,12 @@ def test_requests_in_flight_have_no_more_than_so_many_bytes(
     ):
         room = server._server._intake.arrivals
         held = [room.admit(bytes(1_000)) for _ in range(3)]
-        assert [one.has_room for one in held] == [True, True, False]
+        assert [arrival.has_room for arrival in held] == [True, True, False]
         with pytest.raises(grpc.RpcError) as rejected:
             pb_grpc.PredictStub(channel).Predict(named_request(CONTEXT, TWO), timeout=DEADLINE_S)
         assert rejected.value.code() is grpc.StatusCode.RESOURCE_EXHAUSTED
-        for one in held:
-            room.leave(one)
+        for arrival in held:
+            room.leave(arrival)
         predict_until_answered(channel)
         assert room.admit(bytes(2_000)).has_room  # nothing was left behind
 

@@ -34,9 +34,9 @@ def connections(server, said: bytes, count: int = 1):
     with ExitStack() as stack:
         found = []
         for _ in range(count):
-            one = socket.create_connection(("127.0.0.1", server.http_port), DEADLINE_S)
-            found.append(stack.enter_context(one))
-            one.sendall(said)
+            connection = socket.create_connection(("127.0.0.1", server.http_port), DEADLINE_S)
+            found.append(stack.enter_context(connection))
+            connection.sendall(said)
         yield found
 
 
@@ -59,8 +59,10 @@ def test_requests_that_do_not_become_whole_stop_nobody(said: bytes) -> None:
 def test_a_request_that_does_not_become_whole_is_ended(monkeypatch) -> None:
     monkeypatch.setattr(http_connections, "BODY_S", 0.05)
     with served() as (server, _), ExitStack() as stack:
-        waiting = [stack.enter_context(connections(server, one)) for one in UNFINISHED.values()]
-        assert [heard(one).count(b"HTTP/1.1") <= 1 for [one] in waiting] == [True] * 4
+        waiting = [
+            stack.enter_context(connections(server, request)) for request in UNFINISHED.values()
+        ]
+        assert [heard(connection).count(b"HTTP/1.1") <= 1 for [connection] in waiting] == [True] * 4
 
 
 @pytest.mark.parametrize(
@@ -79,8 +81,8 @@ def test_a_request_that_does_not_become_whole_is_ended(monkeypatch) -> None:
 )
 def test_what_is_not_http_is_the_callers_fault_and_costs_no_line_in_the_log(said, caplog) -> None:
     caplog.set_level(logging.WARNING)
-    with served() as (server, web), connections(server, said) as [one]:
-        assert heard(one).split()[1] in (b"400", b"404")
+    with served() as (server, web), connections(server, said) as [connection]:
+        assert heard(connection).split()[1] in (b"400", b"404")
         assert web.ask("/v1/predict", USUAL).status == 200
     assert caplog.text == ""
 
@@ -90,8 +92,10 @@ def test_callers_that_hang_up_cost_no_line_in_the_log(caplog) -> None:
     with served() as (server, web):
         for said in (WHOLE, *UNFINISHED.values()):
             with connections(server, said, 10) as found:
-                for one in found[::2]:
-                    one.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+                for connection in found[::2]:
+                    connection.setsockopt(
+                        socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0)
+                    )
         assert web.ask("/v1/predict", USUAL).status == 200
     assert caplog.text == ""
 
@@ -101,8 +105,8 @@ def test_a_request_that_is_too_large_is_rejected_whether_or_not_it_says_so() -> 
     with served(max_message_bytes=2_000) as (server, web):
         assert web.ask("/v1/predict", b" " * 3_000_000).error[:2] == (413, "RESOURCE_EXHAUSTED")
         for said in (chunked, HEAD + b"Content-Length: 99999999999\r\n\r\n"):
-            with connections(server, said) as [one]:
-                assert one.recv(1_000).startswith(b"HTTP/1.1 413")
+            with connections(server, said) as [connection]:
+                assert connection.recv(1_000).startswith(b"HTTP/1.1 413")
 
 
 def test_a_small_body_that_unpacks_to_a_large_one_is_rejected() -> None:
@@ -113,10 +117,10 @@ def test_a_small_body_that_unpacks_to_a_large_one_is_rejected() -> None:
 
 def test_who_asks_before_it_sends_a_body_is_told_to() -> None:
     requesting = HEAD + b"Expect: 100-continue\r\nContent-Length: %d\r\n\r\n" % len(BODY)
-    with served() as (server, _), connections(server, requesting) as [one]:
-        assert one.recv(1_000) == b"HTTP/1.1 100 Continue\r\n\r\n"
-        one.sendall(BODY)
-        assert one.recv(1_000).startswith(b"HTTP/1.1 200")
+    with served() as (server, _), connections(server, requesting) as [connection]:
+        assert connection.recv(1_000) == b"HTTP/1.1 100 Continue\r\n\r\n"
+        connection.sendall(BODY)
+        assert connection.recv(1_000).startswith(b"HTTP/1.1 200")
 
 
 def test_bodies_in_flight_have_no_more_than_so_many_bytes(monkeypatch) -> None:
@@ -136,14 +140,14 @@ def test_connections_beyond_a_bound_end_the_oldest(monkeypatch) -> None:
     monkeypatch.setattr(http_connections, "BODY_S", 10 * DEADLINE_S)
     with served() as (server, web), connections(server, HEAD, 20) as found:
         assert web.ask("/v1/predict", USUAL).status == 200
-        assert [heard(one) for one in found[:12]] == [b""] * 12
+        assert [heard(connection) for connection in found[:12]] == [b""] * 12
 
 
 def test_who_sends_requests_and_takes_no_answers_is_read_no_further() -> None:
     many = b"GET /openapi.json HTTP/1.1\r\nHost: x\r\n\r\n" * 2_000
-    with served(grace_s=0.0) as (server, web), connections(server, b"") as [one]:
-        one.settimeout(0.5)
+    with served(grace_s=0.0) as (server, web), connections(server, b"") as [connection]:
+        connection.settimeout(0.5)
         with pytest.raises(TimeoutError):  # noqa: PT012
             for _ in range(400):  # 30 MB: more than the kernel holds for a connection
-                one.sendall(many)
+                connection.sendall(many)
         assert web.ask("/v1/predict", USUAL).status == 200

@@ -142,7 +142,7 @@ def test_a_wrong_request_is_told_what_grpc_tells_it(both, context, candidates) -
         ({**USUAL, "explore": {"thompson": {}, "ucb": {}}}, "several policies"),
         ({**USUAL, "candidates": [{}] * 10_001}, "accepts at most 10000"),
     ],
-    ids=lambda one: one if isinstance(one, str) else "",
+    ids=lambda value: value if isinstance(value, str) else "",
 )
 def test_what_is_no_request_is_told_why(both, body, reported) -> None:
     status, code, message = both[0].ask("/v1/predict", body).error
@@ -163,12 +163,12 @@ def test_a_request_that_explores_is_shown_what_grpc_shows(both) -> None:
     requested = {**USUAL, "candidates": candidates, "request_id": "r"}
     requested["explore"] = {"epsilon_greedy": {"epsilon": 0.5}, "places": 3}
     choices = web.ask("/v1/predict", requested).body["choices"]
-    assert [one["candidate"] for one in choices] == wanted.candidates.tolist()
+    assert [choice["candidate"] for choice in choices] == wanted.candidates.tolist()
 
 
 def test_the_model_tells_its_features(both) -> None:
     web, _ = both
-    features = {one["name"]: one for one in web.ask("/v1/model").body["features"]}
+    features = {feature["name"]: feature for feature in web.ask("/v1/model").body["features"]}
     assert features["position"]["required"]
     assert features["tags"]["multi_valued"]
     assert web.ask("/v1/model?model=other").error[:2] == (404, "NOT_FOUND")
@@ -202,8 +202,8 @@ def test_a_web_page_may_call_only_a_service_with_tokens(both) -> None:
         assert "Authorization" in allowed.headers["Access-Control-Allow-Headers"]
         with_token = web.ask("/v1/predict", USUAL, Authorization="Bearer a-shop-token", **page)
         answers = allowed, with_token, web.ask("/v1/predict", USUAL, **page)
-    assert [one.status for one in answers] == [200, 200, 401]
-    assert {one.headers["Access-Control-Allow-Origin"] for one in answers} == {"*"}
+    assert [response.status for response in answers] == [200, 200, 401]
+    assert {response.headers["Access-Control-Allow-Origin"] for response in answers} == {"*"}
 
 
 def test_without_tokens_only_listed_origins_and_the_own_origin_are_served() -> None:
@@ -221,11 +221,14 @@ def test_without_tokens_only_listed_origins_and_the_own_origin_are_served() -> N
             assert response.status == status, origin
             assert "Access-Control-Allow-Origin" not in response.headers
         page = {"Origin": "https://shop.test", "Access_Control_Request_Method": "POST"}
-        for one in (
+        for reply in (
             web.unchecked("/v1/predict", verb="OPTIONS", **page),
             web.ask("/v1/predict", USUAL, **page),
         ):
-            assert (one.status, one.headers["Access-Control-Allow-Origin"]) == (200, page["Origin"])
+            assert (reply.status, reply.headers["Access-Control-Allow-Origin"]) == (
+                200,
+                page["Origin"],
+            )
 
 
 def test_an_idle_connection_is_closed_after_the_configured_timeout() -> None:

@@ -123,7 +123,7 @@ def test_a_full_disk_is_retried_within_the_queue_limit_and_logged_once(monkeypat
     assert written == [*"aabb"]
     counts = server.requests()
     assert (counts.written_impressions, counts.dropped_impressions) == (4, {"write failed": 2})
-    [logged] = [one for one in caplog.records if one.name == impressions.logger.name]
+    [logged] = [record for record in caplog.records if record.name == impressions.logger.name]
     assert "free some disk space" in logged.message
     assert not logged.exc_info
 

@@ -111,7 +111,7 @@ def test_a_request_is_answered_by_the_model_that_it_names(both: Both) -> None:
         client.predict(CONTEXT, TWO, model="x")
     described = client.get_model("candidate")
     assert described.name == CANDIDATE
-    assert [(one.name, one.label, one.share) for one in described.models] == [
+    assert [(model.name, model.label, model.share) for model in described.models] == [
         (MODEL, "live", 1.0),
         (CANDIDATE, "candidate", 0.0),
     ]
@@ -154,7 +154,7 @@ def test_requests_are_split_and_impressions_say_who_answered(world: World) -> No
         answers = {
             str(n): client.predict(CONTEXT, TWO[:1], request_id=str(n)).model for n in range(60)
         }
-    assert answers == {one: split.choose(one, b"") for one in answers}
+    assert answers == {request_id: split.choose(request_id, b"") for request_id in answers}
     assert set(answers.values()) == {MODEL, CANDIDATE}
     rows = [row for batch in written for row in batch.to_pylist()]
     assert {row["request_id"]: row["model_name"] for row in rows} == answers
@@ -190,7 +190,9 @@ def counting(world: World, name: str, key: str | None) -> Predictor:
     shapes, none = make().dense_shapes(), np.zeros(0, np.float32)
     stores = {TABLE: lambda: TableStore(TABLE_SPEC, seed=SEED)}
     replica = Replica(name, stores, world.clock, dense=shapes)
-    dense = {own: DenseDelta(np.zeros(one.shape, np.float32), none) for own, one in shapes.items()}
+    dense = {
+        own: DenseDelta(np.zeros(spec.shape, np.float32), none) for own, spec in shapes.items()
+    }
     replica.apply(replace(block(1, base=True), model=name, dense=dense))
     predictor = Predictor(spec, make, replica, world.clock, name=name)
     predictor.pull = lambda fids: {
@@ -230,7 +232,7 @@ def test_a_fault_in_another_models_statistics_fails_no_request(world: World, cap
         challenger.pull = lambda _: {}
         assert [client.predict({"user_id": 3}, TWO).model for _ in range(2)] == [MODEL] * 2
     assert sum(map(len, written)) == 2
-    assert sum(f"features of model {CANDIDATE}" in one for one in caplog.messages) == 1
+    assert sum(f"features of model {CANDIDATE}" in message for message in caplog.messages) == 1
 
 
 def requesting(ask: Callable[[int], Any], done: threading.Event, errors: list[Exception]) -> None:
@@ -288,7 +290,7 @@ def test_models_are_added_promoted_and_removed_between_two_requests(
 
         def promote(live: str, shares: dict[str, float]) -> None:
             """Without the models that are not named. Wait until it has answered somebody."""
-            there = [one for name, one in others.items() if name == live or name in shares]
+            there = [model for name, model in others.items() if name == live or name in shares]
             server.serve(there, TrafficSplit(live, shares))
             before = answers(live)
             while answers(live) == before and not errors:

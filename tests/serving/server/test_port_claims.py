@@ -22,8 +22,8 @@ def held():
 
 
 def listen(config: ServingConfig, held: ExitStack) -> None:
-    for one in listeners(config.host, config.port, shared=True):
-        held.enter_context(one)
+    for listener in listeners(config.host, config.port, shared=True):
+        held.enter_context(listener)
 
 
 def ports_of(config: ServingConfig) -> tuple[int, int | None, bool]:

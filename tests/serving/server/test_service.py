@@ -68,9 +68,13 @@ def test_an_explanation_adds_up_to_the_prediction(client: PredictClient) -> None
     found = client.explain(CONTEXT, candidate, event_ts_us=0)
     explanation = found.explanation
     assert found.probability == pytest.approx(float(predicted.probabilities[0]), abs=1e-6)
-    logit = explanation.baseline + sum(one.total for one in explanation.contributions)
+    logit = explanation.baseline + sum(
+        contribution.total for contribution in explanation.contributions
+    )
     assert logit == pytest.approx(explanation.logit, abs=1e-5)
-    assert {one.feature for one in explanation.contributions} == {one.name for one in SPEC.features}
+    assert {contribution.feature for contribution in explanation.contributions} == {
+        feature.name for feature in SPEC.features
+    }
     assert (found.unknown_fids["user"], found.unknown_fids["item"]) == (0, 1)
     assert found.version == predicted.version
 

@@ -27,15 +27,19 @@ def test_each_model_gets_its_share(has_id: bool) -> None:
 def test_a_larger_share_keeps_the_requests_it_had() -> None:
     small, large = TrafficSplit("a", {"b": 0.05}), TrafficSplit("a", {"b": 0.1})
     ids = [str(n) for n in range(2_000)]
-    had = {one for one in ids if small.choose(one, b"") == "b"}
+    had = {request_id for request_id in ids if small.choose(request_id, b"") == "b"}
     assert had
-    assert had < {one for one in ids if large.choose(one, b"x") == "b"}
+    assert had < {request_id for request_id in ids if large.choose(request_id, b"x") == "b"}
 
 
 def test_a_sample_of_impressions_has_requests_of_every_model() -> None:
     """It is drawn by a hash of the same id (serving.server.impressions)."""
     split = TrafficSplit("a", {"b": 0.5})
     ids = [str(n) for n in range(REQUESTS)]
-    sample = [one for one in ids if xxhash.xxh3_64_intdigest(one.encode()) < 0.1 * 2.0**64]
-    of_b = sum(split.choose(one, b"") == "b" for one in sample) / len(sample)
+    sample = [
+        request_id
+        for request_id in ids
+        if xxhash.xxh3_64_intdigest(request_id.encode()) < 0.1 * 2.0**64
+    ]
+    of_b = sum(split.choose(request_id, b"") == "b" for request_id in sample) / len(sample)
     assert of_b == pytest.approx(0.5, abs=0.05)

@@ -99,7 +99,7 @@ def test_answers_are_those_of_a_whole_replica(kind: str, own: Part | None) -> No
     with PartServers(model, 3) as servers:
         servers.apply(model.blocks(1))
         front = servers.front(model.blocks(1), own)
-        expected, found = (_requested(model.predictor(one)) for one in (whole, front))
+        expected, found = (_requested(model.predictor(replica)) for replica in (whole, front))
     assert found.probabilities.tobytes() == expected.probabilities.tobytes()
     assert found.heads.keys() == expected.heads.keys()
     assert (found.version, found.staleness_s) == (expected.version, expected.staleness_s)

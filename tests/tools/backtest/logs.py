@@ -48,4 +48,4 @@ def backtest(job, *options):
     assert result.exit_code == 0, result.output
     found = json.loads(file.read_text())
     assert found["verdict"] in result.output
-    return found | {"methods": {one["name"]: one for one in found["methods"]}}
+    return found | {"methods": {method["name"]: method for method in found["methods"]}}

@@ -124,7 +124,7 @@ def test_a_stopped_backtest_keeps_the_periods_that_all_methods_finished(tmp_path
 
     result = run.backtest(plan, SystemClock(), stop, show, every_s=None, max_periods=30)
     assert result.examples == 2_000
-    assert {float(one.blocks.weights.sum()) for one in result.methods} == {2_000}
+    assert {float(method.blocks.weights.sum()) for method in result.methods} == {2_000}
 
 
 @pytest.mark.parametrize(

@@ -34,7 +34,9 @@ def batch_of(lengths, seed):
 
 def test_lists_survive_whichever_batch_has_the_first(tmp_path, monkeypatch) -> None:
     monkeypatch.setattr(replay, "_WRITTEN_TOGETHER", 2)
-    batches = [batch_of(one, seed) for seed, one in enumerate([[1, 1], [0, 3], [1, 1], [2]])]
+    batches = [
+        batch_of(lengths, seed) for seed, lengths in enumerate([[1, 1], [0, 3], [1, 1], [2]])
+    ]
     spill = replay._Spill(tmp_path, lambda _: None)
     for batch in batches:
         spill.add(records_of(batch), batch, batch.dense[:, 1])

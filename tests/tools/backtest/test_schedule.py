@@ -25,25 +25,25 @@ def test_a_period_knows_exactly_the_labels_that_arrived_before_it() -> None:
     order = np.argsort(known)
     events, known = events[order], known[order]
     periods = planned(events, known, DAY_S, 30).periods
-    assert [one.begin_us for one in periods] == [7 + day * DAY_US for day in range(2, 10)]
+    assert [period.begin_us for period in periods] == [7 + day * DAY_US for day in range(2, 10)]
     assert np.count_nonzero(known < 7 + DAY_US) < LEAST_LABELS
-    for one in periods:
-        assert (known == one.begin_us).any()
-        assert one.known.tolist() == np.flatnonzero(known < one.begin_us).tolist()
-        own = (events >= one.begin_us) & (events < one.begin_us + DAY_US)
-        assert sorted(one.scored) == np.flatnonzero(own).tolist()
+    for period in periods:
+        assert (known == period.begin_us).any()
+        assert period.known.tolist() == np.flatnonzero(known < period.begin_us).tolist()
+        own = (events >= period.begin_us) & (events < period.begin_us + DAY_US)
+        assert sorted(period.scored) == np.flatnonzero(own).tolist()
 
 
 def test_periods_without_examples_are_skipped() -> None:
     events = np.append(hourly(24), hourly(24) + 10_000 * DAY_US)
     found = planned(events, events, DAY_S, 30)
-    assert (found.total, [len(one.scored) for one in found.periods]) == (2, [240])
+    assert (found.total, [len(period.scored) for period in found.periods]) == (2, [240])
 
 
 def test_many_periods_are_sampled_from_the_whole_log_and_all_hours() -> None:
     events = hourly(721, each=LEAST_LABELS)
     found = planned(events, events, 3_600, 30)
-    hours = np.array([one.begin_us // HOUR_US for one in found.periods])
+    hours = np.array([period.begin_us // HOUR_US for period in found.periods])
     assert found.usable == 720
     assert ((hours - 1) // 24).tolist() == [*range(30)]
     assert len({*(hours % 24)}) > 10

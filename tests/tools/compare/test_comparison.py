@@ -65,12 +65,12 @@ def test_each_setting_has_the_metrics_that_it_has_alone(tmp_path: Path, models: 
     check_self_contained(report.read_text(encoding="utf-8"))
     compared = json.loads(file.read_text())["settings"]
     assert len(compared) == 3
-    for one in compared:
-        write_job(tmp_path, **changes, model=one["changes"]["model"])
+    for setting in compared:
+        write_job(tmp_path, **changes, model=setting["changes"]["model"])
         alone = run("train", job, "--digest", "--quiet", "--no-report", "--json", file)
         assert alone.exit_code == 0, alone.output
-        assert metrics_of(json.loads(file.read_text())) == metrics_of(one["alone"])
-        assert one["compared"]["loss"] == pytest.approx(one["alone"]["log_loss"], abs=1e-12)
+        assert metrics_of(json.loads(file.read_text())) == metrics_of(setting["alone"])
+        assert setting["compared"]["loss"] == pytest.approx(setting["alone"]["log_loss"], abs=1e-12)
 
 
 def settings(tmp_path: Path, *dims: int, records: int = 70_000) -> list[TrialConfig]:
@@ -94,7 +94,9 @@ def test_one_that_learns_nothing_is_stopped_at_the_same_record_each_time(tmp_pat
         found = compare(settings(tmp_path, 0, 1), SystemClock(), threading.Event(), keep_all=False)
         table = findings(found)
         assert table is not None
-        seen.append([(one.name, one.examples, one.loss, one.stopped) for one in table.contenders])
+        seen.append(
+            [(trial.name, trial.examples, trial.loss, trial.stopped) for trial in table.contenders]
+        )
     assert seen[0] == seen[1]
     [best, hopeless] = seen[0]
     assert best[:2] == ("setting 0", 70_000)
@@ -112,7 +114,7 @@ def test_what_is_known_stays_where_it_is_stopped(tmp_path: Path) -> None:
         keep_all=True,
         on_progress=lambda looks: stop.set() if min(look.examples for look in looks) else None,
     )
-    assert all(one.error is None for one in found)
+    assert all(result.error is None for result in found)
     assert findings(found) is not None
 
 
@@ -161,14 +163,14 @@ def test_a_live_job_is_compared_on_its_history_from_nothing(
         job_variants([job], [variation("model.dim=2,4")]), max_examples=None, keep_going=False
     )
     assert [title_of(name) for name in settings[0].plan.source.partitions()] == ["past.csv"]
-    assert [one.plan.init_from for one in settings] == [None, None]
+    assert [setting.plan.init_from for setting in settings] == [None, None]
     assert caplog.text.count("only stages.history") == caplog.text.count("train from scratch") == 1
 
 
 def test_jobs_on_other_streams_are_rejected(tmp_path: Path) -> None:
     (tmp_path / "other").mkdir()
-    one = write_job(tmp_path)
+    job = write_job(tmp_path)
     other = write_job(tmp_path / "other", source={"format": "synthetic", "records": 3_000})
-    result = run("compare", one, other)
+    result = run("compare", job, other)
     assert result.exit_code == 2
-    assert f"{other}:1: source: differs from {one}" in result.output
+    assert f"{other}:1: source: differs from {job}" in result.output

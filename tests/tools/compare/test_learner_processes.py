@@ -62,7 +62,7 @@ def run(
     processes: LearnerProcesses | None, chosen: Sequence[TrialConfig], **options: Any
 ) -> list[TrialResult]:
     if processes is not None:
-        processes.compile([training_only(one.plan) for one in chosen])
+        processes.compile([training_only(trial.plan) for trial in chosen])
     stop = options.pop("stop", threading.Event())
     return compare(chosen, SystemClock(), stop, processes=processes, **options)
 
@@ -74,13 +74,13 @@ def test_they_come_to_what_they_come_to_in_one_process(
     """And the hopeless one is stopped at the same record."""
     chosen = settings(tmp_path, source={"format": "synthetic", "records": 40_000})
     apart, here = (run(where, chosen, keep_all=False, hashed=True) for where in (processes, None))
-    for one, other in zip(apart, here, strict=True):
-        assert one.error is None
-        assert one.blocks.records == other.blocks.records or one.stopped_with
-        assert (one.stopped_with is None) == (other.stopped_with is None)
-        if one.stopped_with is None:
-            assert one.digest == other.digest
-            assert one.metrics.to_dict() == other.metrics.to_dict()
+    for first, other in zip(apart, here, strict=True):
+        assert first.error is None
+        assert first.blocks.records == other.blocks.records or first.stopped_with
+        assert (first.stopped_with is None) == (other.stopped_with is None)
+        if first.stopped_with is None:
+            assert first.digest == other.digest
+            assert first.metrics.to_dict() == other.metrics.to_dict()
     assert apart[-1].stopped_with is not None
     wait_until_gone(processes.pids)
 
@@ -110,7 +110,7 @@ def test_what_is_known_stays_where_it_is_stopped(
 
     chosen = settings(tmp_path, source={"format": "synthetic", "records": 500_000_000})
     found = run(processes, chosen, keep_all=True, stop=stop, on_progress=end)
-    assert all(one.error is None and one.progress.examples for one in found)
+    assert all(result.error is None and result.progress.examples for result in found)
     wait_until_gone(processes.pids)
 
 
@@ -134,14 +134,14 @@ def test_errors_come_out_as_they_were(tmp_path: Path, processes: LearnerProcesse
     """Of the stream, which the command reads, and of learners."""
     chosen = settings(tmp_path, source={"format": "synthetic", "records": 100_000})
     broken = BrokenOff(chosen[0].plan.source)
-    unread = [replace(one, plan=replace(one.plan, source=broken)) for one in chosen]
+    unread = [replace(trial, plan=replace(trial.plan, source=broken)) for trial in chosen]
     unusable = settings(tmp_path, label={"column": "user_id"})
     for given, expected in ((unread, SourceError), (unusable, UnusableDataError)):
         apart, here = (run(where, given, keep_all=True) for where in (processes, None))
-        for one, other in zip(apart, here, strict=True):
-            assert type(one.error) is type(other.error) is expected
-            assert str(one.error) == str(other.error)
-            assert one.progress.examples == other.progress.examples
+        for first, other in zip(apart, here, strict=True):
+            assert type(first.error) is type(other.error) is expected
+            assert str(first.error) == str(other.error)
+            assert first.progress.examples == other.progress.examples
 
 
 def test_a_packed_batch_is_the_same_again(tmp_path: Path) -> None:

@@ -39,21 +39,21 @@ def stream(rng: np.random.Generator, n: int) -> tuple[np.ndarray, np.ndarray]:
 def test_blocks_depend_on_the_records_and_not_on_batches() -> None:
     rng = np.random.default_rng(7)
     predictions, labels = stream(rng, 3_000)
-    (one, looks), (other, other_looks) = (counted(predictions, labels, cut) for cut in (7, 1_024))
-    for a, b in zip([one, *looks], [other, *other_looks], strict=True):
+    (first, looks), (other, other_looks) = (counted(predictions, labels, cut) for cut in (7, 1_024))
+    for a, b in zip([first, *looks], [other, *other_looks], strict=True):
         assert a.records == b.records
         for name in ("weights", "positives", "losses", "predictions", "histograms", "until_us"):
             np.testing.assert_array_equal(getattr(a, name), getattr(b, name))
     assert [look.records for look in looks] == [1, 2, 4, 8, 16, 32]
     assert all(len(look) == BLOCKS for look in looks)
-    assert one.records == 64
-    assert one.weights.sum() == 3_000
+    assert first.records == 64
+    assert first.weights.sum() == 3_000
 
     clipped = predictions.astype(np.float64)
     losses = -np.where(labels == 1, np.log(clipped), np.log1p(-clipped))
-    assert mean_loss(one) == pytest.approx(losses.mean(), abs=1e-8)
-    assert auc_of(one) == pytest.approx(exact_auc(predictions, labels == 1), abs=1e-3)
-    assert calibration_of(one) == pytest.approx(clipped.sum() / labels.sum(), abs=1e-8)
+    assert mean_loss(first) == pytest.approx(losses.mean(), abs=1e-8)
+    assert auc_of(first) == pytest.approx(exact_auc(predictions, labels == 1), abs=1e-3)
+    assert calibration_of(first) == pytest.approx(clipped.sum() / labels.sum(), abs=1e-8)
 
 
 def test_models_that_were_stopped_elsewhere_are_compared_on_what_both_saw() -> None:
@@ -94,18 +94,20 @@ def test_intervals_hold_the_true_difference_as_often_as_they_say() -> None:
         noisy = (1 / (1 + np.exp(-odds))).astype(np.float32)
         return counted(noisy, labels, n)[0], counted(truth, labels, n)[0]
 
-    one, other = apart(400_000)
+    first, other = apart(400_000)
     true_loss, true_auc = (
-        mean_loss(one) - mean_loss(other),
-        (auc_of(one) or 0) - (auc_of(other) or 0),
+        mean_loss(first) - mean_loss(other),
+        (auc_of(first) or 0) - (auc_of(other) or 0),
     )
     held = np.zeros(2)
     for _ in range(SEEDS):
         found = differences(*apart(1_000), level=0.9)
-        for place, (each, true) in enumerate(((found.loss, true_loss), (found.auc, true_auc))):
-            assert each is not None
-            assert each.margin is not None
-            held[place] += abs(each.value - true) <= each.margin
+        for place, (difference, true) in enumerate(
+            ((found.loss, true_loss), (found.auc, true_auc))
+        ):
+            assert difference is not None
+            assert difference.margin is not None
+            held[place] += abs(difference.value - true) <= difference.margin
     # Four standard deviations of a count with p = 0.9, and some for what is approximate.
     assert (held >= 0.8 * SEEDS).all(), held
     assert (held <= 0.98 * SEEDS).all(), held
@@ -126,8 +128,10 @@ def looks(losses: np.ndarray, doublings: range) -> list[Blocks]:
     for doubling in doublings:
         n = 1 << doubling
         means = losses[:n].reshape(BLOCKS, -1).sum(axis=1)
-        ones = np.full(BLOCKS, n / BLOCKS)
-        found.append(Blocks(n // BLOCKS, ones, ones / 2, means, ones / 2, None, np.arange(BLOCKS)))
+        weights = np.full(BLOCKS, n / BLOCKS)
+        found.append(
+            Blocks(n // BLOCKS, weights, weights / 2, means, weights / 2, None, np.arange(BLOCKS))
+        )
     return found
 
 
@@ -137,7 +141,7 @@ def judged(models: list[np.ndarray], doublings: range) -> dict[int, int]:
     stopped: dict[int, int] = {}
     seen = [looks(losses, doublings) for losses in models]
     for place, doubling in enumerate(doublings):
-        left = {n: each[place] for n, each in enumerate(seen) if n not in stopped}
+        left = {n: model_looks[place] for n, model_looks in enumerate(seen) if n not in stopped}
         stopped |= dict.fromkeys(hopeless.look(left), doubling)
     return stopped
 

@@ -31,11 +31,11 @@ def random(seed):
 Y = (random(0).random(N) < 0.3).astype(int)
 BASE = {
     "ts": START + 600 * np.arange(N),
-    "user": [f"u{one}" for one in random(1).integers(40, size=N)],
+    "user": [f"u{number}" for number in random(1).integers(40, size=N)],
     "price": random(2).uniform(1, 50, N).round(2),
     "clicked": Y,
 }
-ROWS = [[str(one) for one in row] for row in zip(*BASE.values(), strict=True)]
+ROWS = [[str(value) for value in row] for row in zip(*BASE.values(), strict=True)]
 
 
 def text(delimiter=",", header=tuple(BASE), rows=ROWS):
@@ -58,11 +58,11 @@ def drafted(folder, columns, **options):
 
 
 def kinds(draft):
-    return {one.entry["name"]: one.entry["kind"] for one in draft.features}
+    return {feature.entry["name"]: feature.entry["kind"] for feature in draft.features}
 
 
 def only_if(is_set, values):
-    return [value if one else None for one, value in zip(is_set, values, strict=True)]
+    return [value if flag else None for flag, value in zip(is_set, values, strict=True)]
 
 
 FILES = {
@@ -110,7 +110,7 @@ def test_a_large_file_is_sampled_beyond_its_start(tmp_path, monkeypatch, name):
     monkeypatch.setattr(sample, "_KEPT_RECORDS", 10_000)
     numbers = np.arange(90_000)
     if name == "log.csv":
-        (tmp_path / name).write_text("n,m\n" + "".join(f"{one},1\n" for one in numbers))
+        (tmp_path / name).write_text("n,m\n" + "".join(f"{number},1\n" for number in numbers))
     else:
         pq.write_table(pa.table({"n": numbers}), tmp_path / name)
     found = sample.sample_of(str(tmp_path / name), sample.FormatOptions())
@@ -145,15 +145,17 @@ def test_a_number_is_predicted_as_a_number(tmp_path):
 
 SHOWN = [random(row).choice(90, 3 + row % 2, replace=False).tolist() for row in range(N)]
 SLATES = {
-    "lists": {"shown": SHOWN, "clicked": [one[1:2] for one in SHOWN]},
-    "one item": {"shown": SHOWN, "clicked": [one[1] for one in SHOWN]},
-    "flags": {"shown": SHOWN, "clicked": [[0, 1, 0, 0][: len(one)] for one in SHOWN]},
+    "lists": {"shown": SHOWN, "clicked": [slate[1:2] for slate in SHOWN]},
+    "one item": {"shown": SHOWN, "clicked": [slate[1] for slate in SHOWN]},
+    "flags": {"shown": SHOWN, "clicked": [[0, 1, 0, 0][: len(slate)] for slate in SHOWN]},
     "strings": {
-        "shown": ["|".join(map(str, one)) for one in SHOWN],
-        "clicked": [str(one[1]) for one in SHOWN],
+        "shown": ["|".join(map(str, slate)) for slate in SHOWN],
+        "clicked": [str(slate[1]) for slate in SHOWN],
     },
-    "printed": {"shown": list(map(str, SHOWN)), "clicked": [str(one[1:2]) for one in SHOWN]},
-    "suffixes": {"clicked": [" ".join(f"N{n}-{int(n == one[1])}" for n in one) for one in SHOWN]},
+    "printed": {"shown": list(map(str, SHOWN)), "clicked": [str(slate[1:2]) for slate in SHOWN]},
+    "suffixes": {
+        "clicked": [" ".join(f"N{n}-{int(n == slate[1])}" for n in slate) for slate in SHOWN]
+    },
 }
 
 
@@ -188,7 +190,7 @@ HOURS = (1_704_067_200 + 3_600 * np.arange(N)).astype("M8[s]").tolist()
     "pattern", ["%Y-%m-%dT%H:%M:%SZ", "%d/%m/%Y %H:%M", "%m/%d/%Y %I:%M %p", "%y%m%d%H", "%Y%m%d%H"]
 )
 def test_every_spelling_of_a_time_gives_the_same_instants(tmp_path, pattern):
-    draft, facts = drafted(tmp_path, {"ts": [one.strftime(pattern) for one in HOURS[::-1]]})
+    draft, facts = drafted(tmp_path, {"ts": [hour.strftime(pattern) for hour in HOURS[::-1]]})
     assert (facts.first_us, facts.last_us) == (1_704_067_200e6, (1_704_067_200 + 599 * 3_600) * 1e6)
     assert draft.sections["source"]["order_by"] == "ts"
 
@@ -205,7 +207,7 @@ def test_other_times_are_not_the_event_time(tmp_path):
     draft, _ = drafted(tmp_path, {"signup_date": signup, "settled_at": BASE["ts"] + 3_600})
     assert draft.sections["event_time"] == {"column": "ts"}
     assert "order_by" not in draft.sections["source"]
-    assert {one.column: one.is_leak for one in draft.left_out} == {
+    assert {entry.column: entry.is_leak for entry in draft.left_out} == {
         "signup_date": False,
         "settled_at": True,
     }
@@ -213,15 +215,17 @@ def test_other_times_are_not_the_event_time(tmp_path):
 
 
 def test_kinds_of_features(tmp_path):
-    words = [f"word{one}" for one in range(80)]
+    words = [f"word{number}" for number in range(80)]
     columns = {
         "row": np.arange(N),
-        "token": [f"{one:x}" for one in random(4).integers(2**60, size=N)],
+        "token": [f"{number:x}" for number in random(4).integers(2**60, size=N)],
         "constant": ["a"] * N,
         "empty": [""] * N,
         "shopId": random(5).integers(200, size=N),
         "n_visits": random(6).poisson(4, N),
-        "height": [str(one) if one > 150 else "?" for one in random(7).integers(145, 200, N)],
+        "height": [
+            str(number) if number > 150 else "?" for number in random(7).integers(145, 200, N)
+        ],
         "tags": ["|".join(random(row).choice(words[:9], 2)) for row in range(N)],
         "title": [" ".join(random(row).choice(words, 5)) for row in range(N)],
         "picture": random(8).random((N, 3)).tolist(),
@@ -229,7 +233,7 @@ def test_kinds_of_features(tmp_path):
     }
     draft, facts = drafted(tmp_path, columns)
     assert facts.usable == N
-    assert {one.column for one in draft.left_out} == {"row", "token", "constant", "empty"}
+    assert {entry.column for entry in draft.left_out} == {"row", "token", "constant", "empty"}
     assert kinds(draft) == {
         **dict.fromkeys(["user", "shopId", "no_1_3"], "categorical"),
         **dict.fromkeys(["price", "n_visits", "height"], "numeric"),
@@ -260,7 +264,7 @@ HONEST = {
 
 def test_leaks_are_left_out_and_strong_features_are_kept(tmp_path):
     draft, _ = drafted(tmp_path, LEAKS | HONEST, label="clicked")
-    assert {one.column for one in draft.left_out if one.is_leak} == set(LEAKS)
+    assert {entry.column for entry in draft.left_out if entry.is_leak} == set(LEAKS)
     assert set(kinds(draft)) == {"user", "price", *HONEST}
     assert any(note.startswith("affinity alone predicts") for note in draft.notes)
 
@@ -270,7 +274,7 @@ def test_a_rating_and_its_threshold_leak_each_other(tmp_path):
     columns = {"clicked": None, "grade": stars, "good": stars >= 3}
     for label, other in (("grade", "good"), ("good", "grade")):
         draft, _ = drafted(tmp_path, columns, label=label)
-        assert [(one.column, one.is_leak) for one in draft.left_out] == [(other, True)]
+        assert [(entry.column, entry.is_leak) for entry in draft.left_out] == [(other, True)]
 
 
 def test_options_override_guesses(tmp_path):

@@ -20,8 +20,8 @@ def noise(rng, count):
 
 def selected(columns, labels):
     entries = [
-        {"name": name, "kind": "numeric" if one.dtype.kind == "f" else "categorical"}
-        for name, one in columns.items()
+        {"name": name, "kind": "numeric" if column.dtype.kind == "f" else "categorical"}
+        for name, column in columns.items()
     ]
     return select_pairs(entries, lambda name: pa.array(columns[name]), np.asarray(labels, float))
 
@@ -48,7 +48,7 @@ def test_a_sparse_pair_is_found(rng):
 
 def test_copies_of_a_strong_pair_do_not_displace_a_weak_pair(rng):
     a, b, c, d = rng.integers(2, size=(4, ROWS))
-    copies = {f"{name}{at}": one for name, one in (("a", a), ("b", b)) for at in range(8)}
+    copies = {f"{name}{at}": column for name, column in (("a", a), ("b", b)) for at in range(8)}
     labels = rng.random(ROWS) < 0.1 + 0.6 * (a ^ b) + 0.2 * (c ^ d)
     found = selected(copies | {"c": c, "d": d}, labels)["of"]
     assert {*found[1]} == {"c", "d"}

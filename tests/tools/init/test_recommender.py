@@ -41,7 +41,7 @@ def drafted(folder, columns, **options):
 )
 def test_the_user_and_the_item_are_found_by_name(tmp_path, user, item, others):
     columns = dict.fromkeys(others, np.arange(N) % 200) | {"user": None, "item": None}
-    columns |= {item: [f"i{one}" for one in ITEMS], user: USERS}
+    columns |= {item: [f"i{item}" for item in ITEMS], user: USERS}
     model = drafted(tmp_path, columns).sections["model"]
     assert model == {"kind": "recommender", "user": user, "item": item, "repeats": False}
 
@@ -57,21 +57,21 @@ def test_columns_without_names_are_taken_in_order(tmp_path):
 
 def test_only_columns_that_describe_the_item_are_attributes(tmp_path):
     columns = {
-        "brand": [f"b{one % 5}" for one in ITEMS],
-        "tags": [[f"t{one % 3}", f"u{one % 7}"] for one in ITEMS],
+        "brand": [f"b{item % 5}" for item in ITEMS],
+        "tags": [[f"t{item % 3}", f"u{item % 7}"] for item in ITEMS],
         "price": ITEMS + RNG.random(N),
-        "name": [f"n{one}" for one in ITEMS],
+        "name": [f"n{item}" for item in ITEMS],
         "country": np.where(USERS % 30, "DE", "FR"),
     }
     draft = drafted(tmp_path, columns)
     attributes = {"brand": "categorical", "tags": "multi_valued", "price": "numeric"}
     assert kinds(draft) == {"user": "categorical", "item": "categorical"} | attributes
     draft = drafted(tmp_path, columns, keep=["name"], drop=["brand"])
-    assert {one.column for one in draft.left_out} == {"brand", "country"}
+    assert {entry.column for entry in draft.left_out} == {"brand", "country"}
 
 
 def test_an_anonymous_id_is_the_guest_if_users_are_missing(tmp_path):
-    guests = {"anonymousId": [f"a{one}" for one in USERS]}
+    guests = {"anonymousId": [f"a{user}" for user in USERS]}
     assert "guest" not in drafted(tmp_path, guests).sections["model"]
     draft = drafted(tmp_path, guests | {"user": pa.array(USERS, mask=ITEMS % 3 == 0)})
     assert (draft.sections["model"]["guest"], draft.notes) == ("anonymousId", [])
@@ -99,7 +99,7 @@ def test_no_refund_dislike_or_unclear_order_counts_as_a_purchase(tmp_path):
 
 def test_the_fields_of_an_order_are_no_attributes_if_most_users_are_missing(tmp_path):
     columns = {"user": pa.array(USERS, mask=USERS % 3 > 0), "total_price": USERS * 1.5}
-    columns["city"] = [f"c{one % 4}" for one in USERS]
+    columns["city"] = [f"c{user % 4}" for user in USERS]
     draft = drafted(tmp_path, columns, model="recommender")
     assert {*kinds(draft)} == {"user", "item"}
     assert "--guest" in draft.notes[0]

@@ -20,7 +20,7 @@ def random_sums(random: np.random.Generator, kind: str) -> SettledSums | Settled
     positives = int(random.integers(0, examples + 1))
     unit = int(random.integers(1, 10**9)) if kind == "weighted" else WEIGHT_ONE
     auc, error = random.random(2).tolist() if 0 < positives < examples else (None, None)
-    losses, predictions = (examples * int(each) for each in random.integers(0, 1 << 31, 2))
+    losses, predictions = (examples * int(number) for number in random.integers(0, 1 << 31, 2))
     weights = examples * unit, positives * unit
     return SettledSums(examples, positives, losses, predictions, auc, error, *weights)
 
@@ -61,7 +61,7 @@ def test_metrics_stay_right_beyond_a_trillion_examples(window_s: float) -> None:
     def figures() -> list[float | None]:
         ranking, window = metrics.ranking(), metrics.windows()[0]
         sets = metrics.totals(), window.metrics, metrics.groups("g")["1"]
-        found = [value for one in sets for value in (one.log_loss, one.calibration)]
+        found = [value for summary in sets for value in (summary.log_loss, summary.calibration)]
         return [*found, ranking.gauc, ranking.ndcg, *ranking.others, window.ranking.gauc]
 
     before = figures()

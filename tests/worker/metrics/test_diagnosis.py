@@ -100,6 +100,6 @@ def test_high_staleness_is_named_and_the_status_page_warns():
     )
     assert "cluster.staleness" in found.cause
     job = replace(job_at(100, np.random.default_rng(1)), underperformance=found)
-    [problem] = [one for one in problems_of(job) if one.kind == "quality"]
+    [problem] = [problem for problem in problems_of(job) if problem.kind == "quality"]
     assert "above the base-rate baseline over the last 50,000 examples" in problem.text
     assert found.cause in problem.advice

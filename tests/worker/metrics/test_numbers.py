@@ -39,7 +39,7 @@ def test_the_metrics_are_those_of_their_definitions() -> None:
     metrics.update(found, labels, times, {"g": groups}, weights=weights)
     total = metrics.totals()
     assert total.errors is not None
-    p, y, w = (each.astype(np.float64) for each in (found, labels, weights))
+    p, y, w = (array.astype(np.float64) for array in (found, labels, weights))
 
     def mean(values: np.ndarray) -> float:
         return float(np.average(values, weights=w))
@@ -61,8 +61,8 @@ def test_the_metrics_are_those_of_their_definitions() -> None:
     assert (total.auc, total.log_loss, metrics.ranking(), metrics.freshness()) == (None,) * 4
 
 
-def close(one: MetricSummary, other: MetricSummary) -> bool:
-    return one.to_dict() == pytest.approx(other.to_dict(), rel=1e-9)
+def close(first: MetricSummary, other: MetricSummary) -> bool:
+    return first.to_dict() == pytest.approx(other.to_dict(), rel=1e-9)
 
 
 @given(st.integers(0, 1_000), st.lists(st.integers(1, 199), max_size=4))
@@ -82,10 +82,10 @@ def test_they_are_the_same_in_any_parts(seed: int, cuts: list[int]) -> None:
     for other in (merged, saved):
         assert close(other.totals(), whole.totals())
         assert all(
-            close(one.metrics, same.metrics) and one.closed == same.closed
-            for one, same in zip(other.windows(), whole.windows(), strict=True)
+            close(window.metrics, same.metrics) and window.closed == same.closed
+            for window, same in zip(other.windows(), whole.windows(), strict=True)
         )
-        assert all(close(one, whole.groups("g")[g]) for g, one in other.groups("g").items())
+        assert all(close(summary, whole.groups("g")[g]) for g, summary in other.groups("g").items())
     assert close(together([window.metrics for window in whole.windows()]), whole.totals())
 
 
@@ -128,7 +128,7 @@ def test_each_label_has_the_metrics_it_would_have_alone() -> None:
         own = [groups[at] for at in given]
         alone.update(predictions[given, head], both[given, head], times[given], {"g": own})
         for several in (metrics, restored):
-            one = several if head == 0 else several.others[name]
-            assert close(one.totals(), alone.totals())
-            assert one.totals().examples == len(given)
-            assert one.invalid == 0
+            head_metrics = several if head == 0 else several.others[name]
+            assert close(head_metrics.totals(), alone.totals())
+            assert head_metrics.totals().examples == len(given)
+            assert head_metrics.invalid == 0

@@ -78,24 +78,24 @@ def test_items_are_ordered_by_their_clicks_before_the_page() -> None:
 
 def test_what_several_workers_count_adds_up_exactly() -> None:
     parts = [pages(seed, 100, begin_s=100 * seed) for seed in range(3)]
-    each = []
+    per_worker = []
     for part in parts:
-        each.append(ProgressiveMetrics(SPEC))
-        count(each[-1], part)
+        per_worker.append(ProgressiveMetrics(SPEC))
+        count(per_worker[-1], part)
     states = []
     for order in ([0, 1, 2], [2, 0, 1]):
         merged = ProgressiveMetrics(SPEC)
         for number in order:
-            merged.merge(each[number])
+            merged.merge(per_worker[number])
         states.append(merged)
     assert plain(states[0]) == plain(states[1])
-    one, other = (Popularity() for _ in range(2))
-    for state, into in zip(states, (one, other), strict=True):
+    first, other = (Popularity() for _ in range(2))
+    for state, into in zip(states, (first, other), strict=True):
         into.load(state.to_dict()["popularity"])
     keys = np.arange(12, dtype=np.uint64)
     late = np.full(12, 400 * SECOND)
     clicked = np.zeros(12, np.bool_)
-    scores = one.update(keys, np.zeros(12, np.uint64), clicked, late, None)
+    scores = first.update(keys, np.zeros(12, np.uint64), clicked, late, None)
     assert (scores == other.update(keys, np.zeros(12, np.uint64), clicked, late, None)).all()
     clicks = [
         sum(
@@ -170,7 +170,7 @@ def test_a_verdict_is_good_only_where_the_model_beats_the_plain_order() -> None:
     shown = pages(7, 400)
     good, bad = ProgressiveMetrics(SPEC), ProgressiveMetrics(SPEC)
     count(good, shown, None)
-    rate = np.mean([clicked for *_, each in shown for clicked in each])
+    rate = np.mean([clicked for *_, clicks in shown for clicked in clicks])
     count(bad, shown, float(rate))
     assert verdict_on(good).good is True
     assert "Ranks slates better than the click" in verdict_on(good).text

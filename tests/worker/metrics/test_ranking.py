@@ -86,7 +86,7 @@ def test_each_metric_equals_its_definition(
     column = "seen" if by_column else None
     metrics = ProgressiveMetrics(MetricsSpec(impressions=True, impression_column=column, ndcg_at=k))
     for number, impression in enumerate(shown):
-        update(metrics, [(number, *one) for one in impression], 0)
+        update(metrics, [(number, *entry) for entry in impression], 0)
     found = measured(metrics)
     assert found.metrics() == {
         name: None if value is None else pytest.approx(value, abs=2 * RESOLUTION)
@@ -102,7 +102,7 @@ def test_each_metric_equals_its_definition(
 def test_rows_of_impressions_may_be_mixed_and_cut_anywhere(
     shown: list[Impression], random: Any, cuts: list[int]
 ) -> None:
-    rows = [(number, *one) for number, impression in enumerate(shown) for one in impression]
+    rows = [(number, *entry) for number, impression in enumerate(shown) for entry in impression]
     spec = MetricsSpec(window_s=None, impressions=True, impression_column="seen")
     whole = ProgressiveMetrics(spec)
     update(whole, rows, 0)
@@ -122,7 +122,7 @@ def test_workers_add_up_to_one(shown: list[Impression], workers: int, by_column:
     at = 0
     for number, impression in enumerate(shown):
         for metrics in (whole, own[number % workers]):
-            update(metrics, [(number, *one) for one in impression], at)
+            update(metrics, [(number, *entry) for entry in impression], at)
         at += len(impression)
     merged = ProgressiveMetrics(spec)
     for metrics in own:

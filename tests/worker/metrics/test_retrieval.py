@@ -27,7 +27,7 @@ def ids(values):
 def sample_of(hits, popular_hits, weight=1.0):
     """Requests for the item 1, which is first in the lists that hit."""
     top, popular = (
-        np.where(np.c_[each], ids([1, 2, 3]), ids([4, 5, 0])) for each in (hits, popular_hits)
+        np.where(np.c_[mask], ids([1, 2, 3]), ids([4, 5, 0])) for mask in (hits, popular_hits)
     )
     return RetrievalSample(
         np.arange(len(top)), ids([1] * len(top)), top, popular, weight, ids(range(1, 9))
@@ -56,7 +56,7 @@ def test_metrics_are_weighted_means_over_the_requests():
     assert total.ndcg == pytest.approx((1 / math.log2(3) + 6 / 2) / 8)
     assert (total.popular_hit_rate, total.popular_ndcg) == (1 / 8, 1 / 8)
     assert (total.coverage, total.popular_coverage) == pytest.approx((0.6, 0.1), abs=0.01)
-    windows = [(one.begin_us, one.summary.hit_rate) for one in metrics.retrieval.windows()]
+    windows = [(window.begin_us, window.summary.hit_rate) for window in metrics.retrieval.windows()]
     assert windows == [(0, 0.5), (20_000_000, 1.0)]
 
 
@@ -125,7 +125,7 @@ def test_the_verdict_allows_for_the_sampling_error(batches, own, good, text):
 
 @pytest.mark.parametrize("count", [1, 300, 12_000, 400_000])
 def test_distinct_ids_are_counted_once(count):
-    fids, one, other = np.arange(1, count + 1, dtype=np.uint64), DistinctCount(), DistinctCount()
-    one.add(fids[: 2 * count // 3])
+    fids, first, other = np.arange(1, count + 1, dtype=np.uint64), DistinctCount(), DistinctCount()
+    first.add(fids[: 2 * count // 3])
     other.add(np.repeat(fids[count // 3 :], 2))
-    assert one.union(other).estimate() == pytest.approx(count, rel=0.05)
+    assert first.union(other).estimate() == pytest.approx(count, rel=0.05)

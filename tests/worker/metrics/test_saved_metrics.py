@@ -21,9 +21,9 @@ def test_a_restored_state_goes_on_as_the_original(seed: int, exact_limit: int) -
     metrics = fed(spec, seed, 200, [70])
     restored = ProgressiveMetrics.from_dict(msgpack.unpackb(msgpack.packb(metrics.to_dict())), spec)
     assert restored.to_dict() == metrics.to_dict()
-    for each in (metrics, restored):
+    for target in (metrics, restored):
         p, y, t, g = examples(seed + 1, 50)
-        each.update(p, y, t + 200 * SECOND, {"g": g})
+        target.update(p, y, t + 200 * SECOND, {"g": g})
     assert restored.to_dict() == metrics.to_dict()
     assert restored.totals() == metrics.totals()
     assert restored.windows() == metrics.windows()
@@ -87,10 +87,10 @@ def test_what_a_changed_spec_leaves_goes_on_and_the_rest_is_named(
 ) -> None:
     old = fed(MetricsSpec(window_s=30, group_by=("g",), frozen_s=None), 3, 200, [])
     metrics = ProgressiveMetrics(spec)
-    assert metrics.restore(old.to_dict()) == [f"metrics {each}" for each in afresh]
-    if not any("total" in each for each in afresh):
+    assert metrics.restore(old.to_dict()) == [f"metrics {name}" for name in afresh]
+    if not any("total" in name for name in afresh):
         assert metrics.totals() == old.totals()
-    if not any("window" in each for each in afresh) and spec.window_s is not None:
+    if not any("window" in name for name in afresh) and spec.window_s is not None:
         assert metrics.windows() == old.windows()[-spec.keep_windows :]
     p, y, t, g = examples(4, 50)
     metrics.update(p, y, t + 200 * SECOND, {"g": g, "h": g})

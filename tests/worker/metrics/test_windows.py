@@ -13,8 +13,8 @@ def test_closed_windows_add_up_with_an_auc_between_theirs() -> None:
     spec = MetricsSpec(window_s=30)
     early, late, whole = (ProgressiveMetrics(spec) for _ in range(3))
     p, y, t, _ = examples(1, 100)
-    for one, rows in ((early, slice(0, 45)), (late, slice(45, 100)), (whole, slice(0, 100))):
-        one.update(p[rows], y[rows], t[rows])
+    for target, rows in ((early, slice(0, 45)), (late, slice(45, 100)), (whole, slice(0, 100))):
+        target.update(p[rows], y[rows], t[rows])
     parts = [early.windows()[1].metrics.auc, late.windows()[0].metrics.auc]
     early.merge(late)
     found, expected = early.windows(), whole.windows()

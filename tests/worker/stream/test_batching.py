@@ -51,9 +51,9 @@ def test_batches_cover_every_record_once_for_any_chunking(
     found = list(reader.read(["p"], [{"p": begin}], place=begin, stop=stop))
     last = size if stop is None else min(size, stop)
     assert borders(found) == [(b, min(b + batch, last)) for b in range(begin, last, batch)]
-    for each in found:
-        whole(each)
-        assert each.columns["value"].to_pylist() == each.places.tolist()
+    for piece in found:
+        whole(piece)
+        assert piece.columns["value"].to_pylist() == piece.places.tolist()
     assert source.open_reads == 0
 
 
@@ -64,9 +64,9 @@ merged_times = st.lists(st.lists(st.integers(0, 9), max_size=15), max_size=4)
 def test_batches_do_not_depend_on_how_the_stream_comes_in_pieces(
     lists: list[list[int | None]], chunks: list[int], others: list[int], batch: int
 ) -> None:
-    times = {f"p{number}": each for number, each in enumerate(lists)}
-    one, other = (read(timed_source(times, sizes), batch) for sizes in (chunks, others))
-    assert [contents(each) for each in one] == [contents(each) for each in other]
+    times = {f"p{number}": times for number, times in enumerate(lists)}
+    first, other = (read(timed_source(times, sizes), batch) for sizes in (chunks, others))
+    assert [contents(batch) for batch in first] == [contents(batch) for batch in other]
 
 
 def contents(batch: MicroBatch) -> tuple[object, ...]:
@@ -87,7 +87,7 @@ def contents(batch: MicroBatch) -> tuple[object, ...]:
 def test_a_batch_that_is_cut_and_joined_is_the_same(
     lists: list[list[int | None]], bad: frozenset[int], cuts: list[int]
 ) -> None:
-    source = timed_source({f"p{number}": each for number, each in enumerate(lists)}, [4], bad)
+    source = timed_source({f"p{number}": times for number, times in enumerate(lists)}, [4], bad)
     for batch in read(source, 60):
         parts, rest = [], batch
         for cut in sorted(cuts):
@@ -103,7 +103,7 @@ def test_a_batch_that_is_cut_and_joined_is_the_same(
 def test_batches_that_come_as_one_are_the_same_once_split(
     lists: list[list[int | None]], bad: frozenset[int], chunks: list[int], size: int, at_once: int
 ) -> None:
-    source = timed_source({f"p{number}": each for number, each in enumerate(lists)}, chunks, bad)
+    source = timed_source({f"p{number}": times for number, times in enumerate(lists)}, chunks, bad)
     reader = StreamReader(source, TIMED, columns=("value",), batch_size=size, at_once=at_once)
     parts = []
     for several in reader.read(source.partitions(), ()):
@@ -111,7 +111,7 @@ def test_batches_that_come_as_one_are_the_same_once_split(
         for rows, part in several.split_every(size):
             assert several.places[rows].tolist() == part.places.tolist()
             parts.append(part)
-    assert [contents(part) for part in parts] == [contents(one) for one in read(source, size)]
+    assert [contents(part) for part in parts] == [contents(batch) for batch in read(source, size)]
 
 
 @given(st.integers(0, 60), chunk_sizes, st.integers(1, 4), st.integers(1, 9), st.integers(0, 60))
@@ -145,7 +145,7 @@ class Padded(ListSource):
 
     def chunk(self, partition, begin, end):
         chunk = super().chunk(partition, begin, end)
-        rejected = [one for one in chunk.rejected if one.offset % 5 == 0]
+        rejected = [record for record in chunk.rejected if record.offset % 5 == 0]
         return replace(chunk, rejected=rejected, skipped=len(chunk.rejected) - len(rejected))
 
 

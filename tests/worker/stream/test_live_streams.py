@@ -61,12 +61,12 @@ class GrowingSource(ListSource):
 def growing(
     times: Sequence[Sequence[int]], there: int, arrivals: list[int], chunk: int
 ) -> GrowingSource:
-    named = {f"p{number}": list(each) for number, each in enumerate(times)}
+    named = {f"p{number}": list(timestamps) for number, timestamps in enumerate(times)}
     return GrowingSource(
-        {name: len(each) for name, each in named.items()},
+        {name: len(timestamps) for name, timestamps in named.items()},
         [chunk],
         times=named,
-        there={name: min(there, len(each)) for name, each in named.items()},
+        there={name: min(there, len(timestamps)) for name, timestamps in named.items()},
         arrivals=arrivals,
     )
 
@@ -127,7 +127,9 @@ def test_history_comes_in_the_batches_of_a_finished_stream(
     times: list[list[int]], chunk: int, batch_size: int, max_jump_us: int | None
 ) -> None:
     source = growing(times, 12, [], chunk)
-    finished = timed_source({f"p{number}": each for number, each in enumerate(times)}, [chunk])
+    finished = timed_source(
+        {f"p{number}": timestamps for number, timestamps in enumerate(times)}, [chunk]
+    )
     expected = read(finished, batch_size, max_jump_us)
     found = followed(source, batch_size, max_jump_us)
     assert [batch.spans for batch in found] == [batch.spans for batch in expected]
@@ -204,7 +206,7 @@ def test_a_file_system_that_fails_for_two_minutes_costs_no_record(is_lacking: bo
     states = [{"p0": 0, "p1": 0}, {"p0": 5 * is_lacking, "p1": 0}]
     found = list(reader.read(["p0", "p1"], states))
     assert sum(len(batch.places) for batch in found) == 7
-    assert not [one for batch in found for one in batch.invalid_records]
+    assert not [record for batch in found for record in batch.invalid_records]
 
 
 def test_what_some_shard_has_is_waited_for_while_nobody_answers() -> None:

@@ -26,7 +26,7 @@ disordered = st.lists(st.none() | st.integers(0, 12), max_size=12)
 
 
 def in_rows(lists: list[list[int | None]]) -> Times:
-    return {f"p{number}": each for number, each in enumerate(lists)}
+    return {f"p{number}": timestamps for number, timestamps in enumerate(lists)}
 
 
 def feeds_of(
@@ -178,7 +178,7 @@ def test_a_partition_that_breaks_off_leaves_the_others_going(
     earliest = dict.fromkeys(times, BEFORE_ALL)
     with pytest.raises(SourceError, match="torn") as caught:
         found.extend(filter(None, merged(feeds_of(source, {}, earliest), 0)))
-    read: Times = {name: each[: breaks.get(name, 12)] for name, each in times.items()}
+    read: Times = {name: timestamps[: breaks.get(name, 12)] for name, timestamps in times.items()}
     assert order_of(found) == one_by_one(read, frozenset(), {}, earliest)
     error = caught.value
     reasons = error.reasons if isinstance(error, BrokenPartitionsError) else [str(error)]

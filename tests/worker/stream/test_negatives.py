@@ -43,8 +43,8 @@ def learned(batches: Sequence[MicroBatch], batch_size: int | None = None) -> lis
 
 def test_all_positives_and_a_share_of_the_negatives_are_left_and_count_for_all() -> None:
     log = records(0, 2_000)
-    [one] = learned([log])
-    labels, weights = one.batch.labels, one.batch.weights
+    [batch] = learned([log])
+    labels, weights = batch.batch.labels, batch.batch.weights
     assert labels is not None
     assert weights is not None
     clicks = int(np.asarray(log.columns["click"]).sum())
@@ -52,8 +52,8 @@ def test_all_positives_and_a_share_of_the_negatives_are_left_and_count_for_all()
     assert np.count_nonzero(labels == 0) == pytest.approx(RATE * (2_000 - clicks), rel=0.15)
     assert set(weights[labels > 0]) == {1.0}
     assert set(weights[labels == 0]) == {1 / RATE}
-    assert one.records.places.tolist() == (one.batch.event_ts_us // 1_000_000).tolist()
-    assert one.batch.spans == log.spans
+    assert batch.records.places.tolist() == (batch.batch.event_ts_us // 1_000_000).tolist()
+    assert batch.batch.spans == log.spans
 
 
 @given(cuts=st.lists(st.integers(1, 119), max_size=5, unique=True), batch_size=st.integers(7, 50))
@@ -65,7 +65,7 @@ def test_a_record_is_kept_or_left_out_whatever_batch_it_comes_in(
     parts = [records(a, b) for a, b in pairwise(borders)]
     whole = learned([records(0, 120)])[0].records.places
     for found in (learned(parts), learned([joined(parts)], batch_size)):
-        assert np.concatenate([one.records.places for one in found]).tolist() == whole.tolist()
+        assert np.concatenate([batch.records.places for batch in found]).tolist() == whole.tolist()
 
 
 def test_what_is_served_is_corrected_and_what_is_learned_is_not() -> None:
@@ -74,17 +74,17 @@ def test_what_is_served_is_corrected_and_what_is_learned_is_not() -> None:
     model = pipeline_of(
         build_model("logistic", layout, {}), layout, initial_bias=-1.0, shift=sampling.shift
     )
-    one = ready(prepared(records(0, 40))[0])
-    batch = one.prepared.batch
+    item = ready(prepared(records(0, 40))[0])
+    batch = item.prepared.batch
     dense = {
         name: np.zeros(shape.shape, np.float32) for name, shape in model.dense_shapes().items()
     }
     rows = {
         table: np.zeros((len(lookup.fids), model.row_width), np.float32)
-        for table, lookup in one.lookups.items()
+        for table, lookup in item.lookups.items()
     }
-    learning = model.forward(Inputs(batch, one.lookups, rows, dense)).copy()
-    serving = model.forward(Inputs(replace(batch, labels=None), one.lookups, rows, dense))
+    learning = model.forward(Inputs(batch, item.lookups, rows, dense)).copy()
+    serving = model.forward(Inputs(replace(batch, labels=None), item.lookups, rows, dense))
     np.testing.assert_allclose(serving - learning, np.log(RATE), rtol=1e-5)
     np.testing.assert_allclose(sigmoid(serving), sampling.predictions(sigmoid(learning)), rtol=1e-5)
 
@@ -98,13 +98,13 @@ def test_partitions_and_items_of_a_record_draw_lots_of_their_own() -> None:
 
 def test_keys_go_by_offset_where_partitions_are_merged() -> None:
     rng = np.random.default_rng(3)
-    one, other = records(0, 30), records(0, 20, partition="q")
+    first, other = records(0, 30), records(0, 20, partition="q")
     origins = rng.permutation(np.repeat([0, 1], [30, 20])).astype(np.int32)
     merged = replace(
-        joined([one, replace(other, begin=30, end=50, places=other.places + 30)]), origins=origins
+        joined([first, replace(other, begin=30, end=50, places=other.places + 30)]), origins=origins
     )
     keys = keys_of_rows(merged)
-    assert keys[origins == 0].tolist() == keys_of_rows(one).tolist()
+    assert keys[origins == 0].tolist() == keys_of_rows(first).tolist()
     assert keys[origins == 1].tolist() == keys_of_rows(other).tolist()
 
 

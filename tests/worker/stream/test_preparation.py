@@ -36,25 +36,25 @@ def changed(good: MicroBatch, column: str, values: dict[int, object]) -> MicroBa
     return replace(good, columns=pa.RecordBatch.from_arrays(arrays, names=names))
 
 
-def check(one: Prepared, original: MicroBatch, bad: set[int]) -> None:
+def check(batch: Prepared, original: MicroBatch, bad: set[int]) -> None:
     """Row i of records and batch is the same example; all others are misfits with a reason."""
-    whole(one.records)
-    assert one.records.spans == one.batch.spans == original.spans
-    assert one.records.places.tolist() == [p for p in original.places.tolist() if p not in bad]
-    assert one.batch.size == len(one.records.places)
-    assert {invalid_record.place for invalid_record in one.records.invalid_records} == bad
-    assert all(r.reason for r in one.records.rejected)
-    identities = [fid & ((1 << 48) - 1) for fid in one.batch.columns["user"].fids.tolist()]
-    assert identities == one.records.columns.column("user").to_pylist()
-    assert one.batch.event_ts_us.tolist() == one.records.columns.column("ts").to_pylist()
+    whole(batch.records)
+    assert batch.records.spans == batch.batch.spans == original.spans
+    assert batch.records.places.tolist() == [p for p in original.places.tolist() if p not in bad]
+    assert batch.batch.size == len(batch.records.places)
+    assert {invalid_record.place for invalid_record in batch.records.invalid_records} == bad
+    assert all(r.reason for r in batch.records.rejected)
+    identities = [fid & ((1 << 48) - 1) for fid in batch.batch.columns["user"].fids.tolist()]
+    assert identities == batch.records.columns.column("user").to_pylist()
+    assert batch.batch.event_ts_us.tolist() == batch.records.columns.column("ts").to_pylist()
 
 
 @given(bad=st.sets(st.integers(0, 29), max_size=30))
 def test_bad_values_are_in_neither(bad: set[int]) -> None:
     raw = changed(records(100, 130), "click", dict.fromkeys(bad, 7))
-    [one] = prepare([raw], EXAMPLES, ManualClock(5))
-    check(one, raw, {100 + row for row in bad})
-    assert one.batch.ingest_us == 5
+    [batch] = prepare([raw], EXAMPLES, ManualClock(5))
+    check(batch, raw, {100 + row for row in bad})
+    assert batch.batch.ingest_us == 5
 
 
 @given(
@@ -70,12 +70,12 @@ def test_batches_prepared_together_are_those_prepared_alone(
     raw = replace(raw, event_ts_us=times)
     alone = [part for _, part in raw.split_every(size)]
     together = list(prepare([raw], EXAMPLES, ManualClock(5), lambda _: size))
-    for one, other in zip(together, prepare(alone, EXAMPLES, ManualClock(5)), strict=True):
-        whole(one.records)
-        assert one.records.places.tolist() == other.records.places.tolist()
-        assert list(one.records.invalid_records) == list(other.records.invalid_records)
-        assert one.records.columns.equals(other.records.columns)
-        assert described(one.batch) == described(other.batch)
+    for batch, other in zip(together, prepare(alone, EXAMPLES, ManualClock(5)), strict=True):
+        whole(batch.records)
+        assert batch.records.places.tolist() == other.records.places.tolist()
+        assert list(batch.records.invalid_records) == list(other.records.invalid_records)
+        assert batch.records.columns.equals(other.records.columns)
+        assert described(batch.batch) == described(other.batch)
 
 
 def described(batch: Batch) -> tuple[object, ...]:
@@ -101,8 +101,8 @@ def test_batches_without_rows_keep_their_spans() -> None:
 
 def test_a_stream_without_times_takes_them_from_the_places() -> None:
     examples = replace(EXAMPLES, event_time=OffsetClock(start_us=7, step_us=10))
-    [one] = prepare([records(3, 6)], examples, ManualClock())
-    assert one.batch.event_ts_us.tolist() == [37, 47, 57]
+    [batch] = prepare([records(3, 6)], examples, ManualClock())
+    assert batch.batch.event_ts_us.tolist() == [37, 47, 57]
 
 
 @given(absurd=st.sets(st.integers(0, 11), max_size=11))
@@ -110,25 +110,25 @@ def test_a_time_that_is_not_believed_is_that_of_the_record_before(absurd: set[in
     raw = records(0, 12)
     times = raw.event_ts_us.copy()
     times[list(absurd)] = NO_TIME
-    [one] = prepare([replace(raw, event_ts_us=times)], EXAMPLES, ManualClock())
+    [batch] = prepare([replace(raw, event_ts_us=times)], EXAMPLES, ManualClock())
     believed = [row for row in range(12) if row not in absurd]
     expected = [max((b for b in believed if b <= row), default=believed[0]) for row in range(12)]
-    assert one.batch.event_ts_us.tolist() == raw.event_ts_us[expected].tolist()
-    assert (one.retimed, one.records.invalid_records) == (len(absurd), ())
+    assert batch.batch.event_ts_us.tolist() == raw.event_ts_us[expected].tolist()
+    assert (batch.retimed, batch.records.invalid_records) == (len(absurd), ())
 
 
 def test_a_batch_without_any_believed_time_is_rejected() -> None:
     raw = records(0, 3)
-    [one] = prepare([replace(raw, event_ts_us=np.full(3, NO_TIME))], EXAMPLES, ManualClock())
-    assert (one.batch.size, one.retimed) == (0, 0)
-    assert {r.reason for r in one.records.rejected} == {TOO_FAR_AHEAD}
+    [batch] = prepare([replace(raw, event_ts_us=np.full(3, NO_TIME))], EXAMPLES, ManualClock())
+    assert (batch.batch.size, batch.retimed) == (0, 0)
+    assert {r.reason for r in batch.records.rejected} == {TOO_FAR_AHEAD}
 
 
 def test_each_batch_is_stamped_when_it_was_read() -> None:
     clock = ManualClock(1)
     stamps = []
-    for one in prepare([records(0, 2), records(2, 4)], EXAMPLES, clock):
-        stamps.append(one.batch.ingest_us)
+    for batch in prepare([records(0, 2), records(2, 4)], EXAMPLES, clock):
+        stamps.append(batch.batch.ingest_us)
         clock.advance_s(2)
     assert stamps == [1, 2_000_001]
 

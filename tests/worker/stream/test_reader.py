@@ -30,7 +30,7 @@ times_of_a_partition = st.lists(
     st.none() | st.integers(0, 9).map(lambda day: day * DAY) | st.just(20_000 * DAY), max_size=25
 )
 partitions = st.lists(times_of_a_partition, min_size=1, max_size=4).map(
-    lambda lists: {f"p{number}": each for number, each in enumerate(lists)}
+    lambda lists: {f"p{number}": timestamps for number, timestamps in enumerate(lists)}
 )
 chunk_sizes = st.lists(st.integers(1, 9), min_size=1, max_size=3)
 batch_sizes = st.integers(1, 12)
@@ -78,7 +78,7 @@ def resumed(
     only_uneven: bool = False,
 ) -> list[MicroBatch]:
     names = source.partitions()
-    place = sum(min(each.get(name, 0) for each in states) for name in names)
+    place = sum(min(state.get(name, 0) for state in states) for name in names)
     reader = reader_of(source, batch_size, JUMP)
     found = list(reader.read(names, states, place=place, only_uneven=only_uneven))
     for batch in found:
@@ -109,11 +109,11 @@ def test_one_log_gives_the_same_batches_however_it_is_divided(
         f"host-{host}": [time for time, owner in zip(log, owners, strict=False) if owner == host]
         for host in range(4)
     }
-    expected = [each.event_ts_us.tolist() for each in read(timed_source({"p": log}), batch)]
-    assert [len(each) for each in expected[:-1]] == [batch] * (len(expected) - 1)
+    expected = [batch.event_ts_us.tolist() for batch in read(timed_source({"p": log}), batch)]
+    assert [len(batch) for batch in expected[:-1]] == [batch] * (len(expected) - 1)
     for division in (successive, hosts):
         found = read(timed_source(division, chunks), batch, JUMP)
-        assert [each.event_ts_us.tolist() for each in found] == expected
+        assert [batch.event_ts_us.tolist() for batch in found] == expected
 
 
 @given(
@@ -134,8 +134,8 @@ def test_a_resumed_stream_gives_each_shard_the_same_batches_that_it_lacks(
     assert contents(again) == contents(first[min(ends) :])
     for end, state in zip(ends, states, strict=True):
         shard = ToyShard.at(state)
-        for each in again:
-            shard.push(each)
+        for piece in again:
+            shard.push(piece)
         assert shard.taken == order_of(first[end:])
     uneven = resumed(timed_source(times, chunks, bad), states, batch, only_uneven=True)
     assert contents(uneven) == contents(first[min(ends) : max(ends)])
@@ -160,11 +160,11 @@ def test_wherever_shards_stand_each_gets_the_rest_of_every_partition_once(
     times: Times, states: list[Positions], chunks: list[int], batch: int
 ) -> None:
     """Also where several workers have fed them, and no shard is ahead of another in all."""
-    states = [within(each, times) for each in states]
-    shards = [ToyShard.at(each) for each in states]
-    for each in resumed(timed_source(times, chunks), states, batch):
+    states = [within(state, times) for state in states]
+    shards = [ToyShard.at(state) for state in states]
+    for piece in resumed(timed_source(times, chunks), states, batch):
         for shard in shards:
-            shard.push(each)
+            shard.push(piece)
     for shard, state in zip(shards, states, strict=True):
         assert by_partition(shard.taken) == rest_of(times, state)
 
@@ -183,7 +183,9 @@ def by_partition(records: Iterable[Record]) -> dict[str, list[int]]:
 
 
 def rest_of(times: Mapping[str, Sequence[object]], state: Positions) -> dict[str, list[int]]:
-    rest = {name: list(range(state.get(name, 0), len(each))) for name, each in times.items()}
+    rest = {
+        name: list(range(state.get(name, 0), len(timestamps))) for name, timestamps in times.items()
+    }
     return {name: offsets for name, offsets in rest.items() if offsets}
 
 
@@ -200,12 +202,12 @@ def test_a_partition_that_has_turned_up_since_disturbs_nothing(
     first = read(timed_source(times), batch, JUMP)
     ends = [min(end, len(first)) for end in ends]
     states = [positions_after(first[:end]) for end in ends]
-    shards = [ToyShard.at(each) for each in states]
+    shards = [ToyShard.at(state) for state in states]
     grown = {"a": new, **times, "z": new}
     again = resumed(timed_source(grown), states, batch)
-    for each in again:
+    for piece in again:
         for shard in shards:
-            shard.push(each)
+            shard.push(piece)
     for shard, state in zip(shards, states, strict=True):
         assert by_partition(shard.taken) == rest_of(grown, state)
     # What some shard had taken before comes again as it was.
@@ -225,25 +227,25 @@ def test_what_some_shard_has_and_cannot_be_read_again_is_told_and_passed(
     first = read(timed_source(times), batch, JUMP)
     ends = [min(end, len(first)) for end in ends]
     states = [positions_after(first[:end]) for end in ends]
-    shards = [ToyShard.at(each) for each in states]
+    shards = [ToyShard.at(state) for state in states]
     source = timed_source(times)
     source.breaks["p0"] = left = min(left, len(times["p0"]))
-    place = sum(min(each.get(name, 0) for each in states) for name in times)
+    place = sum(min(state.get(name, 0) for state in states) for name in times)
     found: list[MicroBatch] = []
     with pytest.raises(SourceError, match="p0 at record"):
         found.extend(reader_of(source, batch, JUMP).read(list(times), states, place=place))
-    for each in found:
-        whole(each)
-        assert each.begin == place < each.end <= place + batch
-        place = each.end
+    for piece in found:
+        whole(piece)
+        assert piece.begin == place < piece.end <= place + batch
+        place = piece.end
         for shard in shards:
-            shard.push(each)
-    furthest = max(each.get("p0", 0) for each in states)
-    lowest = min(each.get("p0", 0) for each in states)
+            shard.push(piece)
+    furthest = max(state.get("p0", 0) for state in states)
+    lowest = min(state.get("p0", 0) for state in states)
     readable = {**times, "p0": times["p0"][: max(left, furthest)]}
     for shard, state in zip(shards, states, strict=True):
         assert by_partition(shard.taken) == rest_of(readable, state)
-    lost = [r.offset for each in found for r in each.rejected if r.reason == LOST]
+    lost = [r.offset for batch in found for r in batch.rejected if r.reason == LOST]
     assert lost == list(range(max(left, lowest), furthest))
 
 

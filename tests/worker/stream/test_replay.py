@@ -32,8 +32,8 @@ BEGIN, END = 4_096, 5_120
 
 def read(span: Span) -> Batch:
     """Some records of the stream, each with its offset as event time in seconds."""
-    [one] = prepared(records(span.begin, span.end, partition=span.partition))
-    return one.batch
+    [batch] = prepared(records(span.begin, span.end, partition=span.partition))
+    return batch.batch
 
 
 def replayed(borders: Sequence[int]) -> list[Prepared]:
@@ -44,7 +44,7 @@ def replayed(borders: Sequence[int]) -> list[Prepared]:
 
 def earlier_of(batches: Sequence[Prepared]) -> list[int]:
     """The offsets of what is replayed, in order."""
-    times = [one.batch.event_ts_us[one.batch.size - one.replayed :] for one in batches]
+    times = [batch.batch.event_ts_us[batch.batch.size - batch.replayed :] for batch in batches]
     return (np.concatenate(times) // 1_000_000).tolist()  # type: ignore[no-any-return]
 
 
@@ -102,7 +102,7 @@ def test_what_is_gone_is_not_replayed_and_said_once(caplog: pytest.LogCaptureFix
 
     batches = prepared(*(records(at, at + 256) for at in range(BEGIN, END, 256)))
     found = list(with_replays(iter(batches), ReplaySpec(SHARE), gone))
-    assert [one.replayed for one in found] == [0] * len(batches)
+    assert [batch.replayed for batch in found] == [0] * len(batches)
     assert caplog.text.count("cannot be replayed") == 1
 
 

@@ -41,22 +41,26 @@ def test_batches_are_those_without_skips_minus_the_skipped_records(
 ) -> None:
     source = timed_source({"p": times[:SIZE], "q": times[SIZE:-7]}, chunks, bad)
     plain = read(source, batch)
-    for one, other in zip(drop_skipped(iter(plain), skips), plain, strict=True):
-        whole(one)
-        assert (one.begin, one.end, one.spans) == (other.begin, other.end, other.spans)
+    for filtered, other in zip(drop_skipped(iter(plain), skips), plain, strict=True):
+        whole(filtered)
+        assert (filtered.begin, filtered.end, filtered.spans) == (
+            other.begin,
+            other.end,
+            other.spans,
+        )
         out = {
             place
             for place in range(other.begin, other.end)
             if other.source_of(place)[1] in skipped_offsets(skips, other.source_of(place)[0])
         }
-        assert one.skipped == len(out)
+        assert filtered.skipped == len(out)
         kept = [row for row, place in enumerate(other.places.tolist()) if place not in out]
-        assert one.places.tolist() == other.places[kept].tolist()
-        assert one.event_ts_us.tolist() == other.event_ts_us[kept].tolist()
-        assert one.columns.to_pylist() == [other.columns.to_pylist()[row] for row in kept]
-        assert one.columns.schema == other.columns.schema
-        assert list(one.invalid_records) == [
-            each for each in other.invalid_records if each.place not in out
+        assert filtered.places.tolist() == other.places[kept].tolist()
+        assert filtered.event_ts_us.tolist() == other.event_ts_us[kept].tolist()
+        assert filtered.columns.to_pylist() == [other.columns.to_pylist()[row] for row in kept]
+        assert filtered.columns.schema == other.columns.schema
+        assert list(filtered.invalid_records) == [
+            record for record in other.invalid_records if record.place not in out
         ]
 
 
@@ -87,7 +91,7 @@ def test_a_union_skips_what_any_of_its_parts_does(several: list[Skips]) -> None:
         assert skipped_offsets(together, partition) == expected
         found = together.get(partition, ())
         assert all(b < e for b, e in found)
-        assert all(one[1] < other[0] for one, other in itertools.pairwise(found))
+        assert all(first[1] < other[0] for first, other in itertools.pairwise(found))
     assert union(together) == together
 
 

@@ -40,7 +40,7 @@ def batches_of(keys, chunks, batch_size, bad=frozenset(), begin=0):
 
 
 def outline(batches):
-    return [(one.begin, one.end, one.slates.tolist()) for one in batches]
+    return [(batch.begin, batch.end, batch.slates.tolist()) for batch in batches]
 
 
 @given(
@@ -52,7 +52,7 @@ def outline(batches):
 def test_batches_hold_whole_slates_however_the_stream_is_read(offsets, chunks, batch_size, bad):
     keys = [(place // 3 + offset) % 7 for place, offset in enumerate(offsets)]
     found = batches_of(keys, chunks, batch_size, bad)
-    assert [one.begin for one in found] == [0, *(one.end for one in found[:-1])]
+    assert [batch.begin for batch in found] == [0, *(batch.end for batch in found[:-1])]
     assert found[-1].end == len(keys)
     assert outline(found) == outline(batches_of(keys, [100], batch_size, bad))
     middle = len(found) // 2
@@ -72,7 +72,7 @@ def test_batches_hold_whole_slates_however_the_stream_is_read(offsets, chunks, b
 
 def test_slates_that_overlap_without_end_are_reported_once(caplog):
     found = batches_of([0, 1] * 20, [7], 4)
-    assert [one.end for one in found] == [8, 16, 24, 32, 40]
+    assert [batch.end for batch in found] == [8, 16, 24, 32, 40]
     assert caplog.text.count("slates overlap") == 1
 
 
@@ -107,7 +107,9 @@ def test_mixed_slates_see_the_statistics_of_their_first_record_and_count_once():
 
 def notes_of(folder, files, **changes):
     for name, records in files.items():
-        (folder / f"{name}.jsonl").write_text("".join(json.dumps(one) + "\n" for one in records))
+        (folder / f"{name}.jsonl").write_text(
+            "".join(json.dumps(record) + "\n" for record in records)
+        )
     text = job_text(
         source={"format": "jsonl", "path": str(folder / "*.jsonl")},
         event_time={"column": "ts", "unit": "s"},
@@ -121,8 +123,8 @@ def notes_of(folder, files, **changes):
 
 def records_of(slate_ids, size):
     return [
-        {"ts": 1_700_000_000 + n, "slate": one, "user": n, "item": item, "click": item % 2}
-        for n, one in enumerate(slate_ids)
+        {"ts": 1_700_000_000 + n, "slate": slate_id, "user": n, "item": item, "click": item % 2}
+        for n, slate_id in enumerate(slate_ids)
         for item in range(size)
     ]
 

@@ -43,7 +43,7 @@ class InlineChooser:
     ) -> Slate:
         """Return the slate for a request, ignoring extra columns. Raises BadRequestError or RecordsError."""
         predictor = self._engine.predictor
-        known = [self._known(one) for one in candidates]
+        known = [self._known(candidate) for candidate in candidates]
         # Candidates without any of the model's columns are a mistake, which read_query() reports.
         request = compact_request(self._known(context), known if any(known) else candidates)
         ask_for_slate(request, places, explore)
@@ -68,4 +68,6 @@ class InlineChooser:
     def _known(self, record: Record) -> Record:
         if record.keys() <= self._columns:
             return record
-        return {name: one for name in self._columns if (one := value_of(record, name)) is not None}
+        return {
+            name: value for name in self._columns if (value := value_of(record, name)) is not None
+        }

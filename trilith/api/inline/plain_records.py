@@ -54,12 +54,14 @@ class PlainRecords:
     def __init__(self, engine: Engine, learner: ExampleLearner, label: LabelSpec) -> None:
         self._features = features = engine.spec.examples.features
         self._ids = [
-            (at, one.columns[0], one.slot << IDENTITY_BITS)
-            for at, one in enumerate(features.with_fids)
+            (at, feature.columns[0], feature.slot << IDENTITY_BITS)
+            for at, feature in enumerate(features.with_fids)
         ]
         # The values whose feature IDs are in the example. Training usually follows a prediction of the same record.
         self._values = [object()] * len(self._ids)
-        self._numbers = [*enumerate(one.columns[0] for one in features.dense if one.columns)]
+        self._numbers = [
+            *enumerate(feature.columns[0] for feature in features.dense if feature.columns)
+        ]
         self._label, self._loss, self._layout = label.column, label.loss, features.layout
         encoding = engine.spec.examples.encodings.get(label.column, USUAL_ENCODING)
         self._binary = (0, 1) if encoding == USUAL_ENCODING else ()  # these need no decoding
@@ -90,22 +92,24 @@ class PlainRecords:
         extras = (
             *(examples.explode, examples.named, examples.weight, examples.sampling),
             *(examples.checks, features.computed, features.held),
-            *(one is not features.pairs for one in features.enrichers),
+            *(enricher is not features.pairs for enricher in features.enrichers),
             *(features.slate_columns, spec.train.unique, model.offsets),
-            *(one.name != STACKING for one in model.corrections),
+            *(correction.name != STACKING for correction in model.corrections),
         )
         is_plain = (
             not any(extras)
-            and all(one.is_state or isinstance(one.rule, Kalman) for one in spec.shards[0].tables)
+            and all(
+                table.is_state or isinstance(table.rule, Kalman) for table in spec.shards[0].tables
+            )
             and features.missing == USUAL_MISSING
             and not any("." in name for name in examples.columns)
             and 0 < len(features.slots) == len(features.with_fids)
-            and all(type(one) is Categorical for one in features.with_fids)
+            and all(type(feature) is Categorical for feature in features.with_fids)
             and all(
-                type(one) is Numeric
-                and (one.normalised, one.transform, one.missing) == (True, "none", None)
-                for one in features.dense
-                if not isinstance(one, PairCount)
+                type(feature) is Numeric
+                and (feature.normalised, feature.transform, feature.missing) == (True, "none", None)
+                for feature in features.dense
+                if not isinstance(feature, PairCount)
             )
         )
         if not is_plain or not isinstance(label, LabelSpec) or label.positive_if is not None:
@@ -208,8 +212,10 @@ class PlainRecords:
 
     def _predict_as_served(self) -> float | None:
         """Predict with the initial weights for IDs that have no row, as a server does."""
-        fids, each = self._fids, np.arange(len(self._fids))
+        fids, indexes = self._fids, np.arange(len(self._fids))
         rows, dense = self._shard.table(self._example.table).pull(fids), self._dense
-        given = Candidates(self._layout, 1, each, 0, each, fids, rows, self._batch.dense, dense)
+        given = Candidates(
+            self._layout, 1, indexes, 0, indexes, fids, rows, self._batch.dense, dense
+        )
         found = finite_predictions(self._loss, self._model.forward_candidates(given))
         return None if found is None else float(found[0])

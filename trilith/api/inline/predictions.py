@@ -42,7 +42,7 @@ def _predicted(engine: Engine, reader: ExampleReader, chunks: Iterable[EventChun
     values: list[F32] = [np.empty((0, outputs), np.float32)]
     rejected: dict[int, str] = {}
     for chunk in chunks:
-        without = {one.offset: one.reason for one in chunk.rejected}
+        without = {record.offset: record.reason for record in chunk.rejected}
         if len(chunk.offsets):
             examples = reader.examples_of(chunk)
             records.append(chunk.offsets[examples.rows])

@@ -55,12 +55,14 @@ class InlineRecommender:
         """Return the column that identifies the user. Raises SpecError if that is ambiguous."""
         spec, model = self._spec, self._model
         ids = {
-            one.name: one.columns[0]
-            for one in spec.features
-            if one.kind == "categorical" and one.attribute_of is None
+            feature.name: feature.columns[0]
+            for feature in spec.features
+            if feature.kind == "categorical" and feature.attribute_of is None
         }
         del ids[str(spec.recommended)]
-        users = [one.by for one in user_histories(spec) if one.by in ids][:1] or list(ids)
+        users = [history.by for history in user_histories(spec) if history.by in ids][:1] or list(
+            ids
+        )
         if isinstance(model, Recommending):
             users = [model.options.user]
         elif spec.selection is not None and spec.selection.user is not None:
@@ -99,7 +101,11 @@ class InlineRecommender:
 
     def _items(self) -> U64:
         """Return the feature IDs of all items whose original ID is stored."""
-        [slot] = (one.slot for one in self._spec.with_fids if one.name == self._spec.recommended)
+        [slot] = (
+            feature.slot
+            for feature in self._spec.with_fids
+            if feature.name == self._spec.recommended
+        )
         shards = self._engine.shards
         [names, *_] = name_tables_in(table.name for table in shards[0].spec.tables)
         fids = np.concatenate([shard.table(names).export().fids for shard in shards])

@@ -124,9 +124,9 @@ class SingleRecords:
 
     def _ready(self, record: Record, event_ts_us: int) -> Ready:
         prepared = self._prepared(self._micro_batch([record], [event_ts_us]))
-        for one in prepared.records.rejected:
-            found = "" if one.value is None else f" (found {one.value})"
-            raise RecordsError(f"the record cannot be trained on: {one.reason}{found}")
+        for rejected in prepared.records.rejected:
+            found = "" if rejected.value is None else f" (found {rejected.value})"
+            raise RecordsError(f"the record cannot be trained on: {rejected.reason}{found}")
         return next(self._engine.learners.readied([prepared], self._learner))
 
     def _prepared(self, records: MicroBatch) -> Prepared:
@@ -175,8 +175,8 @@ def time_of(record: Record, time: EventTimeSpec, use: str) -> int:
     if found is None:
         rows = InputRows(_columns_of([record], [time.column]), np.zeros(1, np.int64))
         found = int(time.extract(rows)[0])
-        for one in rows.rejections.values():
-            raise RecordsError(f"the record cannot be {use}: {one.reason} (found {value})")
+        for rejection in rows.rejections.values():
+            raise RecordsError(f"the record cannot be {use}: {rejection.reason} (found {value})")
     return found
 
 
@@ -189,7 +189,7 @@ def _columns_of(records: Sequence[Record], names: Iterable[str]) -> pa.RecordBat
     """Return these fields of the records as columns. Raises RecordsError for a value of an unsupported type."""
     columns = {}
     for name in names:
-        values = [value_of(one, name) if "." in name else one.get(name) for one in records]
+        values = [value_of(record, name) if "." in name else record.get(name) for record in records]
         columns[name] = (
             pa.array(values, pa.binary()) if members_of(name) else values_column(name, values)
         )

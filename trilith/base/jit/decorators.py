@@ -34,7 +34,9 @@ def _folder_digest(folder: Path) -> str:
     source = b"".join(file.read_bytes() for file in sorted(folder.glob("*.py")))
     names = set(re.findall(r"from trilith\.([\w.]+\.kernels)\b", source.decode()))
     folders = sorted(PACKAGE_ROOT.joinpath(*name.split(".")) for name in names)
-    imported = "".join(_folder_digest(one) for one in folders if one.resolve() != folder.resolve())
+    imported = "".join(
+        _folder_digest(child) for child in folders if child.resolve() != folder.resolve()
+    )
     return hashlib.blake2b(source + imported.encode(), digest_size=16).hexdigest()
 
 

@@ -33,7 +33,8 @@ def signatures_of(name: str) -> list[tuple[Any, ...]]:
     hints = get_type_hints(fn, localns=vars(arrays))
     return [
         tuple(
-            _typeof(_synthetic(one, hints[one], call)) for one in inspect.signature(fn).parameters
+            _typeof(_synthetic(name, hints[name], call))
+            for name in inspect.signature(fn).parameters
         )
         for call in CALLS.get(KERNELS[name], [{}])
     ]

@@ -89,5 +89,5 @@ def _name_in(cert: Certificate) -> str:
             "a certificate that has one"
         ) from error
     hosts = names.get_values_for_type(x509.DNSName)
-    found = hosts or [str(one) for one in names.get_values_for_type(x509.IPAddress)]
+    found = hosts or [str(address) for address in names.get_values_for_type(x509.IPAddress)]
     return found[0].replace("*", "any") if found else ""

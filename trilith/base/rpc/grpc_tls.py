@@ -27,12 +27,12 @@ def server_credentials(tls: Tls) -> grpc.ServerCredentials:
     if tls.cert is None or tls.key is None:
         raise SpecError("a TLS server needs a certificate and its key; provide both")
     given = [tls.cert, tls.key] if tls.ca is None else [tls.cert, tls.key, tls.ca]
-    files = WatchedFiles([one for one in given if isinstance(one, Path)])
+    files = WatchedFiles([pem for pem in given if isinstance(pem, Path)])
     reading = threading.Lock()
 
     def read() -> Any:
         contents = iter(files.read())
-        pem = [next(contents) if isinstance(one, Path) else one for one in given]
+        pem = [next(contents) if isinstance(pem, Path) else pem for pem in given]
         authorities = pem[2] if len(pem) > 2 else None
         return grpc.ssl_server_certificate_configuration([(pem[1], pem[0])], authorities)
 
@@ -56,8 +56,8 @@ def open_channel(
     if tls is None:
         return traced(grpc.insecure_channel(target, options))
     ca, key, cert = (
-        _readable(one.read_bytes) if isinstance(one, Path) else one
-        for one in (tls.ca, tls.key, tls.cert)
+        _readable(pem.read_bytes) if isinstance(pem, Path) else pem
+        for pem in (tls.ca, tls.key, tls.cert)
     )
     if tls.server_name is not None:
         options = (*options, ("grpc.ssl_target_name_override", tls.server_name))

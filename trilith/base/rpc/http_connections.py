@@ -44,7 +44,9 @@ class Certificates:
         if not isinstance(tls.cert, Path) or not isinstance(tls.key, Path):
             raise SpecError("TLS needs a certificate file and a key file; set both")
         self._cert, self._key, self._ca = tls.cert, tls.key, tls.ca
-        self._files = WatchedFiles([one for one in (*self._pair, tls.ca) if isinstance(one, Path)])
+        self._files = WatchedFiles(
+            [file for file in (*self._pair, tls.ca) if isinstance(file, Path)]
+        )
         self._reading = threading.Lock()
         try:
             self._context = self._read()
@@ -209,7 +211,7 @@ class HttpConnections:
         while self._close_idle() and self._loop.time() < until_s:
             await asyncio.sleep(_POLL_CLOSELY_S)
         left = list(self._open.values())
-        finished = all(one.state is not _State.SERVING for one in left)
+        finished = all(connection.state is not _State.SERVING for connection in left)
         for connection in left:
             connection.abort()
         await asyncio.sleep(_POLL_CLOSELY_S)  # let the loop close the sockets
@@ -218,10 +220,12 @@ class HttpConnections:
     def _close_idle(self) -> bool:
         """Close idle connections, and return whether any remaining connection is worth waiting for."""
         new_since_s, is_any_left = self.clock.monotonic_s() - _FIRST_REQUEST_S, False
-        for one in list(self._open.values()):
-            if one.state is _State.IDLE or (one.state is _State.NEW and one.opened_s < new_since_s):
-                is_any_left |= one.is_sending
-                one.close()
+        for connection in list(self._open.values()):
+            if connection.state is _State.IDLE or (
+                connection.state is _State.NEW and connection.opened_s < new_since_s
+            ):
+                is_any_left |= connection.is_sending
+                connection.close()
             else:
                 is_any_left = True
         return is_any_left
@@ -251,7 +255,11 @@ class HttpConnections:
             task.add_done_callback(self._opening.discard)
 
     def _make_room(self) -> bool:
-        waiting = (one for one in self._open.values() if one.state is not _State.SERVING)
+        waiting = (
+            connection
+            for connection in self._open.values()
+            if connection.state is not _State.SERVING
+        )
         oldest = next(waiting, None)
         if oldest is not None:
             oldest.abort()
@@ -268,6 +276,8 @@ class HttpConnections:
 
     def _look(self) -> None:
         now_s = self.clock.monotonic_s()
-        for connection in [one for one in self._open.values() if one.due_s <= now_s]:
+        for connection in [
+            connection for connection in self._open.values() if connection.due_s <= now_s
+        ]:
             connection.abort()
         self._loop.call_later(_POLL_S, self._look)

@@ -222,7 +222,9 @@ class HttpServer:
             return *found, {found[0].path.partition("{")[2].removesuffix("}"): last}
         if (found := self._routes.get(path)) is not None:
             return *found, {}
-        known = ", ".join(f"{one.verb} {one.path}" for one, _ in self._routes.values())
+        known = ", ".join(
+            f"{endpoint.verb} {endpoint.path}" for endpoint, _ in self._routes.values()
+        )
         raise HttpError(
             "NOT_FOUND", f"unknown path {path!r}; this server has {known} (see {DOCUMENT})"
         )

@@ -199,8 +199,8 @@ class Intake(grpc.ServerInterceptor):
             self._unfinished.add(context, self._threads.current)
             self._threads.detach(self._threads.current)
             try:
-                each = (self._decoded(method, decode, body, context) for body in requests)
-                yield from handler.stream_stream(each, context)
+                messages = (self._decoded(method, decode, body, context) for body in requests)
+                yield from handler.stream_stream(messages, context)
             finally:
                 self._unfinished.remove(context)
 

@@ -106,7 +106,7 @@ def _options(kind: inspect.Type) -> list[inspect.Type]:
     if isinstance(kind, inspect.Metadata):
         return _options(kind.type)
     if isinstance(kind, inspect.UnionType):
-        return [option for one in kind.types for option in _options(one)]
+        return [option for member in kind.types for option in _options(member)]
     return [kind]
 
 
@@ -117,10 +117,10 @@ def _normalized(value: Any, kind: inspect.Type) -> Any:
                 return _members(value, option)
             case inspect.DictType(value_type=inner), dict() if _is_typed(inner):
                 return {
-                    key: _normalized(one, inner) for key, one in value.items() if one is not None
+                    key: _normalized(item, inner) for key, item in value.items() if item is not None
                 }
             case inspect.ListType(item_type=inner), list() if _is_typed(inner):
-                return [_normalized(one, inner) for one in value]
+                return [_normalized(item, inner) for item in value]
     return value
 
 
@@ -137,7 +137,7 @@ def _members(given: dict[str, Any], struct: inspect.StructType) -> dict[str, Any
             continue
         if field is None:
             raise ValueError(
-                f"unknown field `{name}`; the fields are {', '.join(one.name for one in struct.fields)}"
+                f"unknown field `{name}`; the fields are {', '.join(field.name for field in struct.fields)}"
             )
         if field.name in members:
             raise ValueError(f"field `{field.name}` is given in two spellings; send one")
@@ -146,7 +146,7 @@ def _members(given: dict[str, Any], struct: inspect.StructType) -> dict[str, Any
 
 
 def _member(value: Any, field: inspect.Field) -> Any:
-    kinds = {type(one) for one in _options(field.type)}
+    kinds = {type(option) for option in _options(field.type)}
     if not isinstance(value, float) or inspect.FloatType in kinds or inspect.IntType not in kinds:
         return _normalized(value, field.type)
     if field.name.endswith("_us") and abs(value) < 1 << 63:

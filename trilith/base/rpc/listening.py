@@ -60,8 +60,8 @@ def listeners(
             if rejected is None or error.errno == errno.EADDRINUSE:
                 rejected = error
     if rejected is not None and (not sockets or rejected.errno == errno.EADDRINUSE):
-        for one in sockets:
-            one.close()
+        for listener in sockets:
+            listener.close()
         why = _WHY.get(rejected.errno or 0, rejected.strerror or str(rejected))
         raise PortUnavailableError(f"{join_host_port(host, port)} cannot be listened on: {why}")
     return sockets

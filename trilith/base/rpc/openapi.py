@@ -40,17 +40,24 @@ class Status(msgspec.Struct):
 
 def openapi_document(services: Sequence[HttpService]) -> dict[str, Any]:
     """Return the OpenAPI 3.1 document for these services."""
-    endpoints = [one for service in services for one in service.endpoints]
-    bodies = [kind for one in endpoints for kind in (one.request, one.response) if kind is not None]
+    endpoints = [endpoint for service in services for endpoint in service.endpoints]
+    bodies = [
+        kind
+        for endpoint in endpoints
+        for kind in (endpoint.request, endpoint.response)
+        if kind is not None
+    ]
     kinds = [Status, Failure, *bodies]
     found, components = msgspec.json.schema_components(
         kinds, ref_template="#/components/schemas/{name}"
     )
     schemas = {id(kind): schema for kind, schema in zip(kinds, found, strict=True)}
     paths: dict[str, Any] = {
-        one.path: {one.verb.lower(): _operation(one, schemas, service.tokens is not None)}
+        endpoint.path: {
+            endpoint.verb.lower(): _operation(endpoint, schemas, service.tokens is not None)
+        }
         for service in services
-        for one in service.endpoints
+        for endpoint in service.endpoints
     }
     well = _body(schemas[id(Status)], "The check passed.")
     paths[ALIVE] = _probe("Alive", "Check whether the server process is alive.", {"200": well})

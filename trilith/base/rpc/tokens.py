@@ -77,8 +77,12 @@ class Tokens:
         """Load one or more token sources. Raises SpecError if a file is unreadable or empty."""
         self._clock = clock
         self._lock = threading.Lock()
-        self._sources = sorted(sources, key=lambda one: one.feedback_only)  # the last entry wins
-        self._files = WatchedFiles([one.file for one in self._sources if one.file is not None])
+        self._sources = sorted(
+            sources, key=lambda source: source.feedback_only
+        )  # the last entry wins
+        self._files = WatchedFiles(
+            [source.file for source in self._sources if source.file is not None]
+        )
         self._paces: dict[bytes, _Pace] = {}
         self._poll_s = clock.monotonic_s() + _POLL_S
         try:
@@ -214,5 +218,7 @@ def token_source(token: str | Path) -> TokenSource:
 
 def first_of(sources: Sequence[TokenSource]) -> str | Path | None:
     """Return the token with which a job calls its own services, preferring one without limits."""
-    chosen = min(sources, key=lambda one: (one.feedback_only, bool(one.calls_per_s)), default=None)
+    chosen = min(
+        sources, key=lambda source: (source.feedback_only, bool(source.calls_per_s)), default=None
+    )
     return None if chosen is None else chosen.file or chosen.text

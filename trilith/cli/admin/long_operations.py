@@ -52,13 +52,17 @@ def operate(job: AdminClient, name: str, what: str, do: Callable[[], T]) -> T:
 
 def _poll(job: AdminClient, name: str, what: str, step: ProgressText) -> None:
     try:
-        found = [one for one in job.status(within_s=_CALL_TIMEOUT_S).operations if one.name == name]
+        found = [
+            operation
+            for operation in job.status(within_s=_CALL_TIMEOUT_S).operations
+            if operation.name == name
+        ]
     except AdminTimeoutError:
         step(f"{what}: the job is not responding")
         return
     except PsError:
         return
-    waits_for = next((one.waits_for for one in found), None)
+    waits_for = next((operation.waits_for for operation in found), None)
     step(f"{what}: waiting for {waits_for}" if waits_for else what)
 
 

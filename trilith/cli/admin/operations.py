@@ -142,10 +142,10 @@ def _epoch_of(job: AdminClient, which: str) -> int:
         checkpoints = job.checkpoints()
     # A checkpoint may have several names.
     epochs = {
-        name: one.epoch
-        for one in checkpoints
-        if one.pinned_by
-        for name in one.pinned_by.split(", ")
+        name: checkpoint.epoch
+        for checkpoint in checkpoints
+        if checkpoint.pinned_by
+        for name in checkpoint.pinned_by.split(", ")
     }
     if which not in epochs:
         raise SpecError(
@@ -340,7 +340,7 @@ def _rollback_text(report: RollbackReport) -> str:
 
     would = "would go" if report.dry_run else "went"
     skips, again = (
-        screen.skips(one, report.positions) for one in (report.skips, report.learned_again)
+        screen.skips(ranges, report.positions) for ranges in (report.skips, report.learned_again)
     )
     lines = [
         f"{would} back from epoch {report.from_epoch} to {report.to_epoch}",

@@ -123,7 +123,7 @@ def skips_of(texts: Sequence[str], times: Sequence[str] = ()) -> Skips:
 
 def _time_range(text: str) -> tuple[int, int]:
     try:
-        begin, end = (timestamp_us(datetime.fromisoformat(one)) for one in text.split("/"))
+        begin, end = (timestamp_us(datetime.fromisoformat(part)) for part in text.split("/"))
     except ValueError:
         raise SpecError(
             f"--skip-time {text!r} is not BEGIN/END; for instance 2026-12-01T09:00/2026-12-01T11:30"

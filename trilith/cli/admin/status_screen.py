@@ -142,10 +142,10 @@ def _title(status: JobStatus) -> Text:
 
 def _problems(problems: Sequence[Problem]) -> list[Text]:
     lines = []
-    for one in problems:
-        color = "red" if one.level == "bad" else "yellow"
-        line = Text.assemble(("  ↳ " if one.cause else "! ", color), (one.text, color))
-        lines.append(line.append(f" ({one.advice})" if one.advice else "", "dim"))
+    for problem in problems:
+        color = "red" if problem.level == "bad" else "yellow"
+        line = Text.assemble(("  ↳ " if problem.cause else "! ", color), (problem.text, color))
+        lines.append(line.append(f" ({problem.advice})" if problem.advice else "", "dim"))
     return lines
 
 
@@ -210,9 +210,9 @@ def _replicas_table(replicas: Sequence[ReplicaStatus]) -> Table:
 
 def _serving_notes(replicas: Sequence[ReplicaStatus]) -> list[Text]:
     """Return a line that says where a single-process job answers requests, or nothing on a cluster."""
-    if pids := [str(one.serving_pid) for one in replicas if one.serving_pid]:
+    if pids := [str(replica.serving_pid) for replica in replicas if replica.serving_pid]:
         return [Text(f"serving: from child process {', '.join(pids)}")]
-    why = next((one.why_in_threads for one in replicas if one.why_in_threads), None)
+    why = next((replica.why_in_threads for replica in replicas if replica.why_in_threads), None)
     return [Text(f"serving: from threads of the training process, because {why}")] if why else []
 
 
@@ -234,7 +234,7 @@ def _models_table(models: Sequence[ServedModel]) -> Table:
 
 
 def _notes(status: JobStatus) -> list[RenderableType]:
-    notes = [_operation_note(one, status.now_us) for one in status.operations]
+    notes = [_operation_note(operation, status.now_us) for operation in status.operations]
     if status.guard is not None:
         notes.append(
             _guard_note(status.guard, status.now_us, is_own_live=is_own_model_live(status))

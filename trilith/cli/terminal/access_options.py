@@ -102,7 +102,9 @@ def with_access(service: Service) -> Callable[[Callable[..., None]], Callable[..
             function(**given, access=Access(service, **options))
 
         own = inspect.signature(function).parameters.values()
-        return with_parameters(command, [one for one in own if one.name != "access"], OPTIONS)
+        return with_parameters(
+            command, [parameter for parameter in own if parameter.name != "access"], OPTIONS
+        )
 
     return decorate
 
@@ -116,7 +118,8 @@ def with_parameters(
     """Give a typer command the parameters `own` plus the options `more`, which default to `defaults` or None."""
     hints = get_type_hints(inspect.unwrap(command), include_extras=True)
     parameters = [
-        one.replace(annotation=hints[one.name], kind=inspect.Parameter.KEYWORD_ONLY) for one in own
+        parameter.replace(annotation=hints[parameter.name], kind=inspect.Parameter.KEYWORD_ONLY)
+        for parameter in own
     ]
     parameters += [
         inspect.Parameter(
@@ -128,7 +131,7 @@ def with_parameters(
         for name, annotation in more.items()
     ]
     # typer reads these attributes, and wraps() copied them from the wrapped function.
-    command.__annotations__ = {each.name: each.annotation for each in parameters}
+    command.__annotations__ = {parameter.name: parameter.annotation for parameter in parameters}
     vars(command)["__signature__"] = inspect.Signature(parameters)
     del vars(command)["__wrapped__"]
     return command

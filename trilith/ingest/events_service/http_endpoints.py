@@ -125,7 +125,7 @@ def events_over_http(
     clock = SystemClock()
     relay = None if section is None else EventsRelay(section, clock, target)
     # The events service enforces each token's rate limit.
-    sources = [replace(one, calls_per_s=None) for one in section.tokens] if section else []
+    sources = [replace(token, calls_per_s=None) for token in section.tokens] if section else []
     barred = None if section is None else _why_barred(section, host, tls)
 
     def append(call: HttpCall, stream: str, lines_of: Callable[[bytes], bytes]) -> Appended:
@@ -226,19 +226,21 @@ def _feedback_lines(body: bytes, now_us: int) -> bytes:
     """Convert a feedback request body to JSON lines. A missing event time is set to `now_us`."""
     said = decoded_json(_FEEDBACKS, body)
     several = said if isinstance(said, list) else [said]
-    for one in several:
+    for feedback in several:
         # Go, Java and .NET write "" and 0 for fields that are not set.
-        one.action = one.action or _CLICK
-        one.event_ts_us = one.event_ts_us or now_us
-        if one.request_id == "":
+        feedback.action = feedback.action or _CLICK
+        feedback.event_ts_us = feedback.event_ts_us or now_us
+        if feedback.request_id == "":
             raise HttpError(
                 "INVALID_ARGUMENT", "`request_id` is empty; copy it from the prediction response"
             )
-        if not math.isfinite(one.value):
-            raise HttpError("INVALID_ARGUMENT", f"`value` is {one.value}; send a finite number")
-        if isinstance(one.item, float):
-            one.item = text_of(one.item)
-        if one.item in (None, "") and one.action != UNUSED:
+        if not math.isfinite(feedback.value):
+            raise HttpError(
+                "INVALID_ARGUMENT", f"`value` is {feedback.value}; send a finite number"
+            )
+        if isinstance(feedback.item, float):
+            feedback.item = text_of(feedback.item)
+        if feedback.item in (None, "") and feedback.action != UNUSED:
             why = f"missing required field `item`; only the action {UNUSED} may omit it"
             raise HttpError("INVALID_ARGUMENT", why)
     return msgspec.json.Encoder().encode_lines(several)
@@ -248,10 +250,10 @@ def _report_lines(body: bytes, now_us: int) -> bytes:
     """Convert reports of shown items to JSON lines of actions. A missing event time is set to `now_us`."""
     said = decoded_json(_REPORTS, body)
     several = said if isinstance(said, list) else [said]
-    for one in several:
-        one.event_ts_us = one.event_ts_us or now_us
-        one.items = [text_of(item) if isinstance(item, float) else item for item in one.items]
-    records = [{ACTION: REPORT, **msgspec.structs.asdict(one)} for one in several]
+    for report in several:
+        report.event_ts_us = report.event_ts_us or now_us
+        report.items = [text_of(item) if isinstance(item, float) else item for item in report.items]
+    records = [{ACTION: REPORT, **msgspec.structs.asdict(report)} for report in several]
     return msgspec.json.Encoder().encode_lines(records)
 
 
@@ -268,7 +270,7 @@ def _record_lines(body: bytes) -> bytes:
                 return body  # JSON lines; the events service reports an invalid one
             records = [body]
     # JSON strings cannot contain raw newlines.
-    return b"\n".join(one.replace(b"\n", b" ") for one in records)
+    return b"\n".join(record.replace(b"\n", b" ") for record in records)
 
 
 def _elements(array: bytes) -> list[bytes]:
@@ -279,5 +281,5 @@ def _elements(array: bytes) -> list[bytes]:
         raise
     except msgspec.DecodeError:  # maybe NaN
         records = msgspec.convert(parse(array), list[dict[str, Any]])
-        return [json.dumps(one).encode() for one in records]
-    return [bytes(one) for one in _ELEMENTS.decode(array)]
+        return [json.dumps(record).encode() for record in records]
+    return [bytes(element) for element in _ELEMENTS.decode(array)]

@@ -114,7 +114,7 @@ def unusable_records(
         found = _of_source(records, source, rule)
     else:
         found = _wrong_units(records)
-    return [one for one in found if one.rows.any()]
+    return [problem for problem in found if problem.rows.any()]
 
 
 def _wrong_units(records: pa.RecordBatch) -> Iterator[UnusableRecords]:
@@ -171,7 +171,7 @@ def _of_types(
         elif holder != name:
             return  # only a source can read a member such as "user.id"
     label.extract(rows := InputRows(records, np.empty(0, np.int64)))
-    rejected = [at for at, one in rows.rejections.items() if one.column == label.event]
+    rejected = [at for at, rejection in rows.rejections.items() if rejection.column == label.event]
     unknown = among & np.isin(np.arange(records.num_rows), rejected)
     types = ", ".join(name for name, _ in label.weights)
     reason = f"{label.event} is missing or unknown; send one of: {types}, or add the type to model.weights"
@@ -228,7 +228,7 @@ def _of_joined(
         found.append(
             UnusableRecords(rows, f"{TIME} {_first(records, TIME, rows & joined)} {problem}")
         )
-    yield from (one._replace(rows=one.rows & joined) for one in found)
+    yield from (problem._replace(rows=problem.rows & joined) for problem in found)
 
 
 def _of_actions(
@@ -238,9 +238,13 @@ def _of_actions(
     missing = _missing(records, ACTION)
     # A feed's outside event may have its type in the column of the action.
     is_update = _updates(records, updates, _missing(records, REQUEST))
-    for one in _of_joined(records, rules, now_us, joined):
+    for problem in _of_joined(records, rules, now_us, joined):
         # A catalog update needs no request ID, but a valid time.
-        yield one._replace(rows=one.rows & ~is_update) if one.reason.startswith(REQUEST) else one
+        yield (
+            problem._replace(rows=problem.rows & ~is_update)
+            if problem.reason.startswith(REQUEST)
+            else problem
+        )
     yield from _of_types(records, rules.events, joined & is_update)
     joined, missing = joined & ~is_update, missing & ~is_update
     yield from _misspelled(records, (ACTION, VALUE))
@@ -297,7 +301,7 @@ def _misspelled(records: pa.RecordBatch, wanted: Collection[str]) -> Iterator[Un
 def _holder(records: pa.RecordBatch, name: str) -> str | None:
     """Return the column that holds a field: its own, or for "user.id" the column "user"."""
     names = (name[:end] for end in range(len(name), 0, -1) if name[end : end + 1] in ("", "."))
-    return next((one for one in names if one in records.schema.names), None)
+    return next((name for name in names if name in records.schema.names), None)
 
 
 def _missing(records: pa.RecordBatch, name: str) -> Bool:

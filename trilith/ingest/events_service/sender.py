@@ -186,12 +186,12 @@ class Sender:
     def _sent(self, items: Sequence[Item]) -> tuple[int, str]:
         if not items:
             return 0, ""
-        batches = [one for one in items if isinstance(one, pa.RecordBatch)]
+        batches = [item for item in items if isinstance(item, pa.RecordBatch)]
         try:
             records = (
                 concatenated(batches)
                 if batches
-                else columns_of([one for one in items if isinstance(one, dict)])
+                else columns_of([item for item in items if isinstance(item, dict)])
             )
         except RecordsError as error:
             return len(items), str(error)
@@ -205,8 +205,8 @@ class Sender:
             self._producer, self._sequence = self._new_id(), 0
             if outcome.is_rejection and len(batches) > 1 and part.num_rows == records.num_rows:
                 # Each batch may be accepted on its own.
-                each = [self._sent([batch]) for batch in batches]
-                return sum(count for count, _ in each), max(why for _, why in each)
+                results = [self._sent([batch]) for batch in batches]
+                return sum(count for count, _ in results), max(why for _, why in results)
             lost, why = lost + part.num_rows, outcome.reason
         return lost, why
 
@@ -254,7 +254,7 @@ def _bytes(item: Item) -> int:
     return item.nbytes if isinstance(item, pa.RecordBatch) else 0
 
 
-def _are_alike(one: Item, other: Item) -> bool:
-    if isinstance(one, pa.RecordBatch) and isinstance(other, pa.RecordBatch):
-        return one.schema.equals(other.schema, check_metadata=True)
-    return isinstance(one, dict) and isinstance(other, dict)
+def _are_alike(first: Item, other: Item) -> bool:
+    if isinstance(first, pa.RecordBatch) and isinstance(other, pa.RecordBatch):
+        return first.schema.equals(other.schema, check_metadata=True)
+    return isinstance(first, dict) and isinstance(other, dict)

@@ -167,16 +167,16 @@ class ServedLogSource:
     ) -> Iterator[EventChunk]:
         """Yield the received records from position `begin`, merging consecutive records into one chunk."""
         held = []
-        for one in received:
-            if one.records is not None:
-                held.append(one.records)
+        for entry in received:
+            if entry.records is not None:
+                held.append(entry.records)
                 continue
             if held:
                 yield _chunk(partition, begin, held)
                 begin += sum(records.num_rows for records in held)
                 held = []
-            yield from lost_chunks(partition, begin, begin + one.lost, self._columns)
-            begin += one.lost
+            yield from lost_chunks(partition, begin, begin + entry.lost, self._columns)
+            begin += entry.lost
         if held:
             yield _chunk(partition, begin, held)
 

@@ -192,11 +192,11 @@ class EventsService(pb_grpc.EventsServicer):
         found = unusable_records(stream, records, self._rules, self._clock.now_us())
         if not found:
             return records
-        unusable = np.logical_or.reduce([one.rows for one in found])
+        unusable = np.logical_or.reduce([problem.rows for problem in found])
         if request.on_unusable == pb.AppendRequest.SKIP:
             response.skipped, response.warning = int(unusable.sum()), shortened(found[0].reason)
             return records.take(arrow_array(np.flatnonzero(~unusable)))
-        if unusable.all() or not all(one.is_quarantined for one in found):
+        if unusable.all() or not all(problem.is_quarantined for problem in found):
             raise RecordsError(f"{found[0]}; nothing was appended")
         response.warning = shortened(f"the job will quarantine {found[0]}")
         return records

@@ -79,7 +79,7 @@ def in_order(found: Sequence[DueExamples]) -> pa.RecordBatch | None:
     if not found:
         return None
     # Examples are usually due before all count-only records. Sorting them apart spares their wide columns a copy.
-    firsts = [int(each.at_us.min()) for each in found]
+    firsts = [int(part.at_us.min()) for part in found]
     groups: list[list[int]] = []
     last_us = 0
     for at in sorted(range(len(found)), key=firsts.__getitem__):
@@ -92,8 +92,8 @@ def in_order(found: Sequence[DueExamples]) -> pa.RecordBatch | None:
 
 
 def _merged(found: Sequence[DueExamples]) -> pa.RecordBatch:
-    rows = concatenated([each.rows for each in found])
-    at_us = np.concatenate([each.at_us for each in found])
+    rows = concatenated([part.rows for part in found])
+    at_us = np.concatenate([part.at_us for part in found])
     if (at_us[1:] >= at_us[:-1]).all():
         return rows
     return rows.take(arrow_array(np.argsort(at_us, kind="stable")))

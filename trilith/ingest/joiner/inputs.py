@@ -169,7 +169,9 @@ class JoinInputs:
         rest_s: How long records may accumulate in a partition that was just read to its end.
         """
         self._sources = sources
-        self._shared = {name: one for name, one in sources.items() if isinstance(one, SharedSource)}
+        self._shared = {
+            name: source for name, source in sources.items() if isinstance(source, SharedSource)
+        }
         self._positions = {name: dict(positions.get(name, {})) for name in sources}
         self._clock = clock
         self._lateness_us = lateness_us
@@ -197,7 +199,10 @@ class JoinInputs:
     @property
     def have_ended(self) -> bool:
         """Whether all partitions have ended."""
-        return all(one.has_ended and one.next is None for one in self._partitions.values())
+        return all(
+            partition.has_ended and partition.next is None
+            for partition in self._partitions.values()
+        )
 
     @property
     def latest_us(self) -> int:
@@ -207,20 +212,23 @@ class JoinInputs:
     @property
     def held_back_s(self) -> float:
         """The number of seconds by which the watermark is delayed because partitions recently stalled."""
-        held = (sum(pause.length_us for pause in one.pauses) for one in self._partitions.values())
+        held = (
+            sum(pause.length_us for pause in partition.pauses)
+            for partition in self._partitions.values()
+        )
         return max(held, default=0) / 1e6
 
     def close(self) -> None:
         self._closed.set()
-        for one in self._partitions.values():
-            one.chunks.close()
+        for partition in self._partitions.values():
+            partition.chunks.close()
 
     def take(self, timeout_s: float) -> StreamChunk | None:
         """Return the next chunk, or None on timeout. Raises SourceError if a partition is unreadable."""
         found = self._next(self._clock.monotonic_s() + timeout_s)
         # Check afterwards, so that partitions created during a pause are known before its records are used.
         is_due = self._clock.monotonic_s() >= self._polled_at_s + _POLL_EVERY_S
-        if is_due or any(one.has_new_partitions for one in self._shared.values()):
+        if is_due or any(source.has_new_partitions for source in self._shared.values()):
             self._look()
         return found
 
@@ -234,29 +242,29 @@ class JoinInputs:
 
     def _ready(self) -> StreamChunk | None:
         """Return a chunk of the partition that is furthest behind and has records, if there is one."""
-        for one in self._partitions.values():
+        for partition in self._partitions.values():
             for _ in range(_DEPTH):  # empty polls may precede the records
-                if not self._fill(one, 0.0):
+                if not self._fill(partition, 0.0):
                     break
         by_age = sorted(
-            (one for one in self._partitions.values() if not one.has_ended),
-            key=lambda one: one.newest_us,
+            (partition for partition in self._partitions.values() if not partition.has_ended),
+            key=lambda partition: partition.newest_us,
         )
-        for one in by_age:
-            if one.next is None and (one.stream, one.name) not in self._caught_up:
+        for partition in by_age:
+            if partition.next is None and (partition.stream, partition.name) not in self._caught_up:
                 # This partition lags the others and is still being read.
-                self._fill(one, _TIMEOUT_S if one.quiet_from_s is None else 0.0)
-            if one.next is not None:
-                return self._taken(one, one.next)
+                self._fill(partition, _TIMEOUT_S if partition.quiet_from_s is None else 0.0)
+            if partition.next is not None:
+                return self._taken(partition, partition.next)
         return None
 
     def watermark_us(self) -> int:
         """Return the event time before which no more records are expected."""
-        going = [one for one in self._partitions.values() if not one.has_ended]
+        going = [partition for partition in self._partitions.values() if not partition.has_ended]
         if not going:
             return AFTER_ALL
-        reached_us = min(one.reached_us(self._idle_s) for one in going)
-        quiet_s = min(one.quiet_s for one in going)
+        reached_us = min(partition.reached_us(self._idle_s) for partition in going)
+        quiet_s = min(partition.quiet_s for partition in going)
         passed_us = int(quiet_s * 1e6) if quiet_s >= self._idle_s else 0
         return reached_us + passed_us - self._lateness_us
 
@@ -273,35 +281,35 @@ class JoinInputs:
                         stream, name, chunks, self._polled_at_s, pauses
                     )
 
-    def _fill(self, one: _Partition, timeout_s: float) -> bool:
+    def _fill(self, partition: _Partition, timeout_s: float) -> bool:
         """Process a partition's next poll, unless it has records waiting. Return whether there was one."""
-        if one.next is not None or one.has_ended:
+        if partition.next is not None or partition.has_ended:
             return False
         try:
-            found = one.chunks.next_within(timeout_s)
+            found = partition.chunks.next_within(timeout_s)
         except StopIteration:
-            one.has_ended = True
+            partition.has_ended = True
             return False
         if found is IDLE:
             return False
-        one.hear(found)
+        partition.hear(found)
         return True
 
-    def _taken(self, one: _Partition, chunk: EventChunk) -> StreamChunk:
-        one.next = None
+    def _taken(self, partition: _Partition, chunk: EventChunk) -> StreamChunk:
+        partition.next = None
         if chunk.written_us is not None:
             # A time that was too far ahead when it was written stays invalid, however late it is read.
             latest_us = chunk.written_us + self._max_ahead_us
             chunk = replace(chunk, columns=without_times_after(chunk.columns, latest_us))
-        self._positions[one.stream][one.name] = chunk.span.end
+        self._positions[partition.stream][partition.name] = chunk.span.end
         times_us, usable = event_times(chunk.columns, self.latest_us)
         reached_us = self.newest_us if self._is_established else None
-        newest_us = one.recent.newest(times_us[usable], reached_us, self._clock.now_us())
-        self._is_established |= one.recent.records >= LEAST_NEIGHBOURS
-        one.newest_us = max(one.newest_us, newest_us)
-        self.newest_us = max(self.newest_us, one.newest_us)
-        shared = self._shared.get(one.stream)
-        return StreamChunk(one.stream, chunk if shared is None else shared.own(chunk))
+        newest_us = partition.recent.newest(times_us[usable], reached_us, self._clock.now_us())
+        self._is_established |= partition.recent.records >= LEAST_NEIGHBOURS
+        partition.newest_us = max(partition.newest_us, newest_us)
+        self.newest_us = max(self.newest_us, partition.newest_us)
+        shared = self._shared.get(partition.stream)
+        return StreamChunk(partition.stream, chunk if shared is None else shared.own(chunk))
 
     def _answers(self, stream: str, partition: str, begin: int) -> Iterator[_Poll]:
         source = self._sources[stream]

@@ -122,10 +122,10 @@ class Labeler:
         table, (at, labels) = self._entries, np.nonzero(new)
         if not len(at):
             return []
-        shape, each = (len(at), new.shape[1]), np.arange(len(at))
+        shape, indexes = (len(at), new.shape[1]), np.arange(len(at))
         single = ChosenActions(np.zeros(shape), np.full(shape, -1, np.int64))
-        single.values[each, labels] = chosen.values[at, labels]
-        single.delays_us[each, labels] = chosen.delays_us[at, labels]
+        single.values[indexes, labels] = chosen.values[at, labels]
+        single.delays_us[indexes, labels] = chosen.delays_us[at, labels]
         entries = entries[at]
         rows = self._segments.take(table.segments[entries], table.places[entries])
         at_us = table.shown_us[entries] + chosen.delays_us[at, labels]

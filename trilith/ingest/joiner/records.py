@@ -127,7 +127,7 @@ def actions_for(
     if ACTION in records.schema.names:
         names = texts(records[ACTION])[0]
         wanted = [np.flatnonzero(_equal(names, label.action)) for label in labels]
-    numbers = np.repeat(np.arange(len(wanted), dtype=np.uint8), [len(each) for each in wanted])
+    numbers = np.repeat(np.arange(len(wanted), dtype=np.uint8), [len(rows) for rows in wanted])
     records = records.take(arrow_array(np.concatenate(wanted)))
     keys, usable = keys_of(records)
     times_us, timed = event_times(records, latest_us)

@@ -112,7 +112,7 @@ class _Types:
         if not depth:
             self._observe(schema, namespace)
         if isinstance(schema, list):
-            return self._union([self.of(one, namespace, depth) for one in schema])
+            return self._union([self.of(branch, namespace, depth) for branch in schema])
         if isinstance(schema, str):
             if schema not in _PRIMITIVES:
                 return self.of(*self._found(schema, namespace), depth)
@@ -152,21 +152,21 @@ class _Types:
                 return schema["name"]
             self._written.add(schema["name"])
         if "fields" in schema:
-            fields = [{**one, "type": self.written(one["type"])} for one in schema["fields"]]
+            fields = [{**field, "type": self.written(field["type"])} for field in schema["fields"]]
             return {**schema, "fields": fields}
         inner = {key: self.written(schema[key]) for key in ("items", "values") if key in schema}
         return {**schema, **inner}
 
     def _observe(self, schema: Any, namespace: str) -> None:
         if isinstance(schema, list):
-            for one in schema:
-                self._observe(one, namespace)
+            for branch in schema:
+                self._observe(branch, namespace)
         elif isinstance(schema, dict):
             if schema["type"] in ("record", "error", "enum", "fixed"):
                 name = _full_name(schema, namespace)
                 self._named[name] = schema, namespace
                 namespace = name.rpartition(".")[0]
-            fields = [one["type"] for one in schema.get("fields", ())]
+            fields = [field["type"] for field in schema.get("fields", ())]
             self._observe([*fields, *map(schema.get, ("type", "items", "values"))], namespace)
 
     def _found(self, name: str, namespace: str) -> tuple[Any, str]:
@@ -183,10 +183,11 @@ class _Types:
         if depth == MOST_DEPTH:
             return _Type(_NEVER, convert=None, shape=Shape())
         fields = {
-            one["name"]: self.of(one["type"], namespace, depth + 1) for one in schema["fields"]
+            field["name"]: self.of(field["type"], namespace, depth + 1)
+            for field in schema["fields"]
         }
-        least_bytes = sum(one.least_bytes for one in fields.values())
-        values = 1 + sum(one.values for one in fields.values())
+        least_bytes = sum(field.least_bytes for field in fields.values())
+        values = 1 + sum(field.values for field in fields.values())
         if values > _MOST_VALUES_A_BYTE * (least_bytes + 1):
             raise BadSchemaError(
                 f"Avro record {schema['name']} would expand {least_bytes} bytes to {values:,} values, "
@@ -194,7 +195,9 @@ class _Types:
             )
         wanted = fields if depth or self._members is None else self._members
         steps = [
-            (name, one.convert) for name, one in fields.items() if one.convert and name in wanted
+            (name, field.convert)
+            for name, field in fields.items()
+            if field.convert and name in wanted
         ]
 
         def convert(record: dict[str, Any]) -> dict[str, Any]:
@@ -202,26 +205,26 @@ class _Types:
                 record[name] = step(record[name])
             return record
 
-        own = [{"name": name, "type": one.schema} for name, one in fields.items()]
+        own = [{"name": name, "type": field.schema} for name, field in fields.items()]
         return _Type(
             self._name(type="record", fields=own),
             convert if steps else None,
-            Shape({name: one.shape for name, one in fields.items()}),
+            Shape({name: field.shape for name, field in fields.items()}),
             least_bytes,
             values,
         )
 
     def _union(self, branches: list[_Type]) -> _Type:
-        shape = Shape(others=[one.shape for one in branches])
-        schemas = [one.schema for one in branches]
-        present = [one for one in branches if one.schema != "null"]
-        if not any(one.convert for one in present):
+        shape = Shape(others=[branch.shape for branch in branches])
+        schemas = [branch.schema for branch in branches]
+        present = [branch for branch in branches if branch.schema != "null"]
+        if not any(branch.convert for branch in present):
             return _Type(schemas, convert=None, shape=shape)
         if len(present) == 1:
             only: Any = present[0].convert
             return _Type(schemas, lambda value: None if value is None else only(value), shape)
         # A value does not reveal its union branch. A wrapper record does, and takes no bytes.
-        steps = {f"b{i}": one.convert for i, one in enumerate(branches)}
+        steps = {f"b{i}": branch.convert for i, branch in enumerate(branches)}
         boxes = [
             self._name(type="record", fields=[{"name": name, "type": schema}])
             for name, schema in zip(steps, schemas, strict=True)
@@ -250,7 +253,9 @@ def _map(value: _Type) -> _Type:
     if step is None:
         return _Type(schema, convert=None, shape=Shape(is_open=True))
     return _Type(
-        schema, lambda found: {key: step(one) for key, one in found.items()}, Shape(is_open=True)
+        schema,
+        lambda found: {key: step(value) for key, value in found.items()},
+        Shape(is_open=True),
     )
 
 

@@ -72,7 +72,7 @@ class Shape:
         inner = self.members.get(first)
         if self.is_open or (inner is not None and (not dot or inner.has(rest))):
             return True
-        return any(one.has(name) for one in self.others)
+        return any(other.has(name) for other in self.others)
 
 
 class Decoder(Protocol):

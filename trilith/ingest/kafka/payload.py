@@ -97,7 +97,11 @@ class _ObjectPayload:
             values: Any = list(map(_VALUE, part))
             if None in values:
                 # Tombstones mark deleted keys and are not records.
-                part = [one for one, value in zip(part, values, strict=True) if value is not None]
+                part = [
+                    message
+                    for message, value in zip(part, values, strict=True)
+                    if value is not None
+                ]
                 values = list(map(_VALUE, part))
             offsets = np.fromiter(map(_OFFSET, part), np.int64, len(part)) - first
             chunk = self._parsed(Span(partition, start, end), offsets, values)
@@ -105,7 +109,7 @@ class _ObjectPayload:
                 kept = part
                 if len(chunk.offsets) < len(part):
                     good = np.isin(offsets, chunk.offsets)
-                    kept = [one for one, is_good in zip(part, good, strict=True) if is_good]
+                    kept = [message for message, is_good in zip(part, good, strict=True) if is_good]
                 chunk = replace(chunk, columns=with_meta(chunk.columns, self._meta, kept))
             yield replace(chunk, skipped=chunk.skipped + end - start - len(part))
             begin = end
@@ -123,7 +127,8 @@ class _ObjectPayload:
             chunk = self._parser.parse(span, offsets, bare)
         binary = {at for at, value in zip(offsets.tolist(), bare, strict=True) if _has_head(value)}
         rejected = [
-            replace(one, reason=_BINARY) if one.offset in binary else one for one in chunk.rejected
+            replace(record, reason=_BINARY) if record.offset in binary else record
+            for record in chunk.rejected
         ]
         return replace(chunk, rejected=rejected)
 
@@ -210,7 +215,7 @@ def with_meta(
     columns: pa.RecordBatch, names: Sequence[str], messages: Sequence[Message]
 ) -> pa.RecordBatch:
     """Add metadata columns, given the message of each row."""
-    values: Any = ([_meta(one, name) for one in messages] for name in names)
+    values: Any = ([_meta(message, name) for message in messages] for name in names)
     added: Any = map(pa.array, values)
     return pa.RecordBatch.from_arrays([*columns.columns, *added], [*columns.schema.names, *names])
 

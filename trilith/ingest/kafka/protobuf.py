@@ -92,7 +92,7 @@ class ProtobufDecoder:
         return record
 
     def declares(self, column: str) -> bool:
-        return any(one.has(column) for one in self._roots)
+        return any(root.has(column) for root in self._roots)
 
     def _add(self, name: str, file: Any, references: Mapping[str, str]) -> None:
         self._files[name] = file
@@ -131,9 +131,9 @@ class ProtobufDecoder:
 
     def _record(self, kind: Any, members: Collection[str] | None) -> Convert:
         steps = [
-            (one.name, _may_lack(one), self._field(one))
-            for one in kind.fields
-            if members is None or one.name in members
+            (field.name, _may_lack(field), self._field(field))
+            for field in kind.fields
+            if members is None or field.name in members
         ]
 
         def convert(message: Any, room: ValueBudget, depth: int) -> dict[str, Any]:
@@ -165,12 +165,14 @@ class ProtobufDecoder:
             return _plain(decoding.short_floats)
         if step is None:
             return _plain(list)
-        return lambda items, room, depth: [step(one, room, depth) for one in items]
+        return lambda items, room, depth: [step(item, room, depth) for item in items]
 
     def _value(self, field: Any) -> Convert | None:
         if field.enum_type is not None:
             # If a number has two names, the first wins. An unknown number stays a number.
-            names = {one.number: one.name for one in reversed(list(field.enum_type.values))}
+            names = {
+                member.number: member.name for member in reversed(list(field.enum_type.values))
+            }
             return lambda number, _room, _depth: names.get(number, number)
         if field.type == FieldDescriptor.TYPE_FLOAT:
             return _plain(decoding.short_float)
@@ -199,14 +201,14 @@ class ProtobufDecoder:
     def _shape(self, kind: Any) -> Shape:
         if kind.full_name not in self._shapes:
             shape = self._shapes[kind.full_name] = Shape(is_open=kind.full_name in _FREE_FORM)
-            for one in () if kind.full_name in _WELL_KNOWN else kind.fields:
-                inner = one.message_type
+            for field in () if kind.full_name in _WELL_KNOWN else kind.fields:
+                inner = field.message_type
                 # A string may contain a JSON object, and a list may hold the key-value entries of a map.
-                is_open = one.type == FieldDescriptor.TYPE_STRING or (
-                    inner is not None and is_repeated(one) and "value" in inner.fields_by_name
+                is_open = field.type == FieldDescriptor.TYPE_STRING or (
+                    inner is not None and is_repeated(field) and "value" in inner.fields_by_name
                 )
                 others = [] if inner is None else [self._shape(inner)]
-                shape.members[one.name] = Shape(is_open=is_open, others=others)
+                shape.members[field.name] = Shape(is_open=is_open, others=others)
         return self._shapes[kind.full_name]
 
 
@@ -269,7 +271,7 @@ def _free_form(message: Any, room: ValueBudget, depth: int) -> Any:
         fields = message.fields
         return {key: _free_form(fields[key], room, depth + 1) for key in sorted(fields)}
     if name == "ListValue":
-        return [_free_form(one, room, depth + 1) for one in message.values]
+        return [_free_form(item, room, depth + 1) for item in message.values]
     chosen = message.WhichOneof("kind")
     if chosen in ("struct_value", "list_value"):
         return _free_form(getattr(message, chosen), room, depth)

@@ -134,22 +134,26 @@ class RegistryClient:
     def _references(self, schema: Any, schema_id: SchemaId, context: str) -> dict[str, str]:
         """Fetch the texts of all schemas that a schema references, directly or indirectly, by name."""
         texts: dict[str, str] = {}
-        waiting = [(one, context) for one in schema.references]
-        for one, parent in waiting:
-            if one.name in texts:
+        waiting = [(reference, context) for reference in schema.references]
+        for reference, parent in waiting:
+            if reference.name in texts:
                 continue
-            subject = one.subject if _context_of(one.subject) else f"{parent}{one.subject}"
+            subject = (
+                reference.subject
+                if _context_of(reference.subject)
+                else f"{parent}{reference.subject}"
+            )
             # Old messages may still need a version that was deleted.
             found = self._respond(
-                self._client.get_version, subject, one.version, deleted=True, fmt=self._form
+                self._client.get_version, subject, reference.version, deleted=True, fmt=self._form
             )
             if found is None or len(texts) == _MOST_REFERENCES:
                 raise RegistryError(
                     f"{self._registry} did not return every schema that schema {schema_id} refers to, "
-                    f"such as version {one.version} of {subject}; register the missing schema again",
+                    f"such as version {reference.version} of {subject}; register the missing schema again",
                     is_transient=False,
                 )
-            texts[one.name] = self._text(found.schema)
+            texts[reference.name] = self._text(found.schema)
             own = _context_of(subject) or _context_of(found.subject)
             waiting += [(inner, own) for inner in found.schema.references or ()]
         return texts

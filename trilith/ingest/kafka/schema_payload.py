@@ -74,7 +74,7 @@ class SchemaPayload:
 
     def declares(self, column: str) -> bool:
         """Return whether the schema of any message read so far has this column."""
-        return any(one.declares(column) for one in list(self._decoders.values()))
+        return any(decoder.declares(column) for decoder in list(self._decoders.values()))
 
     def chunks(
         self, partition: str, first: int, begin: int, messages: Sequence[Message]
@@ -126,12 +126,12 @@ class SchemaPayload:
             partition, messages[0].offset() - first, messages[count - 1].offset() - first + 1
         )
         if (name := self._counted_us) is not None:
-            for one in records:
-                if isinstance(one.get(name), datetime):
-                    one[name] = microseconds(one[name])
+            for record in records:
+                if isinstance(record.get(name), datetime):
+                    record[name] = microseconds(record[name])
         chunk = self._parser.of_objects(span, np.array(offsets, np.int64), records, rejected)
         if self._meta:
-            by_offset = {one.offset() - first: one for one in messages[:count]}
+            by_offset = {message.offset() - first: message for message in messages[:count]}
             kept = [by_offset[offset] for offset in chunk.offsets.tolist()]
             chunk = replace(chunk, columns=with_meta(chunk.columns, self._meta, kept))
         return chunk, count

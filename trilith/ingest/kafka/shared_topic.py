@@ -143,7 +143,9 @@ class SharedTopic(KafkaTopicSource):
         for report in reports:
             if report.offset >= 0:
                 self._read_all(f"a joiner found a misplaced record in partition {report.partition}")
-        return next((str(one.error.str()) for one in reports if one.error is not None), None)
+        return next(
+            (str(report.error.str()) for report in reports if report.error is not None), None
+        )
 
     def _report(self, number: int) -> None:
         """Tell the other joiners to read all partitions, as a record was misrouted. Raises SourceError."""

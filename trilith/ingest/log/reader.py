@@ -212,7 +212,7 @@ class LogCursor:
 
     def _seek(self) -> _SegmentFile:
         known = segments(self._log.folder)
-        holding = [one for one in known if one.first <= self.offset]
+        holding = [segment for segment in known if segment.first <= self.offset]
         if not holding:
             first = known[0].first if known else self.offset
             raise RecordsGoneError(str(self._log.folder), self.offset, first)
@@ -223,7 +223,7 @@ class LogCursor:
         return file
 
     def _next_segment(self, segment: Segment) -> int | None:
-        later = [one.first for one in segments(self._log.folder) if one.first > segment.first]
+        later = [other.first for other in segments(self._log.folder) if other.first > segment.first]
         return min(later, default=None)
 
 

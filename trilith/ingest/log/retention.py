@@ -54,14 +54,14 @@ def removable(
 ) -> list[FullSegment]:
     """Return the oldest segments that exceed a retention limit and hold only offsets below `needed`."""
     found = []
-    size = active_bytes + sum(one.size for one in full)
-    for one in full:
-        is_old = retention.age_s is not None and now_us - one.newest_us > retention.age_s * 1e6
+    size = active_bytes + sum(segment.size for segment in full)
+    for segment in full:
+        is_old = retention.age_s is not None and now_us - segment.newest_us > retention.age_s * 1e6
         is_beyond = retention.size_bytes is not None and size > retention.size_bytes
-        if one.end > needed or not (is_old or is_beyond):
+        if segment.end > needed or not (is_old or is_beyond):
             break
-        found.append(one)
-        size -= one.size
+        found.append(segment)
+        size -= segment.size
     return found
 
 

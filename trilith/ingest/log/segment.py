@@ -87,7 +87,7 @@ def encode_start(
     identity: str, producers: Mapping[str, Producer], offset: int, written_us: int
 ) -> bytes:
     """Serialize the header of a log segment file."""
-    known = [[name, one.sequence, one.seen_us] for name, one in producers.items()]
+    known = [[name, producer.sequence, producer.seen_us] for name, producer in producers.items()]
     return encode_frame(
         FrameKind.START,
         offset=offset,

@@ -67,7 +67,9 @@ class LogStreams(Closing):
         if not self.folder.is_dir():
             return []
         folders = sorted(self.folder.iterdir())
-        return [one.name for one in folders if is_stream_name(one.name) and segments(one)]
+        return [
+            folder.name for folder in folders if is_stream_name(folder.name) and segments(folder)
+        ]
 
     def stream(self, name: str) -> LogWriter:
         """Return a stream's writer, creating the stream if it is new.

@@ -134,7 +134,7 @@ class LogWriter(Closing):
         for draft in self.folder.glob(DRAFTS):
             draft.unlink()
         known = segments(self.folder)
-        self._full = [_full(one, after) for one, after in pairwise(known)]
+        self._full = [_full(segment, after) for segment, after in pairwise(known)]
         if not known:
             self.identity = secrets.token_hex(6)
             return self._begin_segment()
@@ -188,11 +188,11 @@ class LogWriter(Closing):
                 f"the append has {n_bytes:,} bytes, over the limit of {_MOST_APPEND_BYTES:,}; "
                 "send smaller batches"
             )
-        one = _Append(records, n_bytes, producer, sequence)
-        self._turns.take(one)
-        if one.error is not None:
-            raise one.error
-        return one.is_new
+        request = _Append(records, n_bytes, producer, sequence)
+        self._turns.take(request)
+        if request.error is not None:
+            raise request.error
+        return request.is_new
 
     def _do(self, group: Sequence[_Append | _Chore]) -> None:
         failure: SinkError | None = SinkError("the write was interrupted; try again")
@@ -200,7 +200,7 @@ class LogWriter(Closing):
             if isinstance(group[0], _Chore):
                 group[0].do()
             else:
-                self._commit([one for one in group if isinstance(one, _Append)])
+                self._commit([request for request in group if isinstance(request, _Append)])
             failure = None
         except OSError as error:
             failure = LogWriteError(str(self.folder), error)
@@ -208,8 +208,8 @@ class LogWriter(Closing):
         except SinkError as error:
             failure = error
         finally:
-            for one in group:
-                one.error = failure
+            for request in group:
+                request.error = failure
 
     def _commit(self, group: Sequence[_Append]) -> None:
         """Write a group of appends to the log, starting a new segment if the current one is full.
@@ -227,12 +227,12 @@ class LogWriter(Closing):
             self._roll()
         now_us = self._clock.now_us()
         taken: dict[str, Producer] = {}
-        for one in group:
-            known = taken.get(one.producer) or self._producers.get(one.producer)
-            one.is_new = known is None or one.sequence > known.sequence
-            if one.is_new and one.producer:
-                taken[one.producer] = Producer(one.sequence, now_us)
-        parts = _merged([one for one in group if one.is_new])
+        for request in group:
+            known = taken.get(request.producer) or self._producers.get(request.producer)
+            request.is_new = known is None or request.sequence > known.sequence
+            if request.is_new and request.producer:
+                taken[request.producer] = Producer(request.sequence, now_us)
+        parts = _merged([request for request in group if request.is_new])
         if not parts:
             return
         before = self._active.position
@@ -265,7 +265,9 @@ class LogWriter(Closing):
         oldest_us = now_us - int(self._settings.producers_s * 1e6)
         latest = sorted(self._producers.items(), key=lambda entry: entry[1].seen_us)
         self._producers = {
-            name: one for name, one in latest[-_MOST_PRODUCERS:] if one.seen_us >= oldest_us
+            name: producer
+            for name, producer in latest[-_MOST_PRODUCERS:]
+            if producer.seen_us >= oldest_us
         }
         self._active = self._begin_segment()
         full.close()
@@ -317,18 +319,18 @@ class LogWriter(Closing):
     def _remove_old(self) -> None:
         """Delete the oldest segments first, so that a crash leaves no gap."""
         needed = min(committed_offsets(self.folder).values(), default=self._end)
-        for one in removable(
+        for expired in removable(
             self._full,
             self._active.position,
             self._settings.retention,
             needed,
             self._clock.now_us(),
         ):
-            segment = segment_at(self.folder, one.first)
+            segment = segment_at(self.folder, expired.first)
             segment.path.unlink(missing_ok=True)
             segment.index.unlink(missing_ok=True)
-            self._full.remove(one)
-            logger.info("deleted %s; the log now starts at record %d", segment.path, one.end)
+            self._full.remove(expired)
+            logger.info("deleted %s; the log now starts at record %d", segment.path, expired.end)
 
     def _alone(self, do: Callable[[], None]) -> None:
         chore = _Chore(do)
@@ -367,10 +369,10 @@ def _full(segment: Segment, after: Segment) -> FullSegment:
 
 def _group_size(waiting: Sequence[_Append | _Chore]) -> int:
     count = size = 0
-    for one in waiting:
-        if isinstance(one, _Chore) or size >= _MOST_GROUP_BYTES:
+    for request in waiting:
+        if isinstance(request, _Chore) or size >= _MOST_GROUP_BYTES:
             break
-        count, size = count + 1, size + one.n_bytes
+        count, size = count + 1, size + request.n_bytes
     return max(1, count)
 
 
@@ -378,17 +380,17 @@ def _merged(appends: Sequence[_Append]) -> list[Merged]:
     """Merge consecutive appends that have the same columns, so that they are written as one log entry."""
     groups: list[tuple[list[pa.RecordBatch], list[tuple[str, int]]]] = []
     rows = 0
-    for one in appends:
-        count = one.records.num_rows
-        fitting = filled_nulls(one.records, groups[-1][0][0].schema) if groups else None
+    for request in appends:
+        count = request.records.num_rows
+        fitting = filled_nulls(request.records, groups[-1][0][0].schema) if groups else None
         if fitting is None or rows + count > _MOST_MERGED_RECORDS:
             groups.append(([], []))
-            fitting, rows = one.records, 0
+            fitting, rows = request.records, 0
         rows += count
         groups[-1][0].append(fitting)
-        if one.producer:
-            groups[-1][1].append((one.producer, one.sequence))
+        if request.producer:
+            groups[-1][1].append((request.producer, request.sequence))
     return [
-        (each[0] if len(each) == 1 else one_batch(pa.Table.from_batches(each)), notes)
-        for each, notes in groups
+        (batches[0] if len(batches) == 1 else one_batch(pa.Table.from_batches(batches)), notes)
+        for batches, notes in groups
     ]

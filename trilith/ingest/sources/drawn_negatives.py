@@ -106,16 +106,16 @@ class DrawnNegatives:
         self, chunk: EventChunk, begin: int, pool: _Pool, salt: np.uint64
     ) -> EventChunk:
         """Return a chunk's records and their sampled negatives, starting at the output offset `begin`."""
-        each = self._each
-        first = max(begin, chunk.span.begin * each)
-        span = Span(chunk.span.partition, first, max(first, chunk.span.end * each))
-        rows = np.repeat(np.arange(len(chunk.offsets)), each)
-        offsets = chunk.offsets[rows] * each + np.tile(np.arange(each), len(chunk.offsets))
+        stride = self._each
+        first = max(begin, chunk.span.begin * stride)
+        span = Span(chunk.span.partition, first, max(first, chunk.span.end * stride))
+        rows = np.repeat(np.arange(len(chunk.offsets)), stride)
+        offsets = chunk.offsets[rows] * stride + np.tile(np.arange(stride), len(chunk.offsets))
         rows, offsets = rows[offsets >= first], offsets[offsets >= first]
         chosen = pool.choose(
             chunk.offsets[rows], mixed(np.full(len(rows), salt), offsets.view(np.uint64))
         )
-        own = offsets % each == 0
+        own = offsets % stride == 0
         is_update = pool.is_update[pool.rows_of(chunk.offsets[rows])]
         kept = own | ((chosen >= 0) & ~is_update)
         rows, offsets, chosen, own = rows[kept], offsets[kept], chosen[kept], own[kept]
@@ -135,9 +135,9 @@ class DrawnNegatives:
         clicks = mixed(np.full(len(rows), salt), chunk.offsets[rows].view(np.uint64))
         columns[DRAWN_SLATE] = arrow_array((clicks >> np.uint64(17)).view(np.int64))
         rejected = [
-            replace(one, offset=one.offset * each)
-            for one in chunk.rejected
-            if one.offset * each >= first
+            replace(record, offset=record.offset * stride)
+            for record in chunk.rejected
+            if record.offset * stride >= first
         ]
         return EventChunk(
             span,

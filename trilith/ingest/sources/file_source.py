@@ -154,7 +154,7 @@ class FileSource:
             # The caller, such as a store, knows files by other names than were assigned here.
             self._thought_of = frozenset()
         self._known |= frozenset(known)
-        in_use = {FilePart.named(one).file for one in self._known}
+        in_use = {FilePart.named(name).file for name in self._known}
         named, notes = self._recognised(in_use | self._thought_of)
         self._thought_of |= named.keys()
         self._files = dict(sorted(named.items(), key=lambda entry: natural_key(entry[0])))

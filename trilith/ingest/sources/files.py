@@ -165,7 +165,7 @@ def would_find(url: str, file: Path) -> bool:
     filesystem, root = located(url)
     if not isinstance(filesystem, LocalFileSystem):
         return False
-    path, own = (Path(os.path.normpath(one)) for one in (file.absolute(), root))
+    path, own = (Path(os.path.normpath(path)) for path in (file.absolute(), root))
     if own.is_dir():
         return own in path.parents and not _hidden(str(path), str(own))
     if own.exists() or not _GLOB_SIGNS & set(root):

@@ -73,7 +73,7 @@ class ObjectParser:
         """Parse JSON objects into columns. `rejected` lists the invalid records in the offset range `span`."""
         count = len(offsets) + len(rejected)
         if self._passes_deletes and are_changes(objects):
-            kept = [i for i, one in enumerate(objects) if not is_delete(one)]
+            kept = [i for i, record in enumerate(objects) if not is_delete(record)]
             objects, offsets = [objects[i] for i in kept], offsets[kept]
         try:
             found = list(map(self._members.decode, objects))
@@ -119,7 +119,7 @@ class ObjectParser:
     ) -> EventChunk:
         """Build a chunk from decoded objects. Offsets in `span` that are not listed count as skipped."""
         if self._passes_deletes:
-            kept = [i for i, one in enumerate(objects) if not _is_deleted(one)]
+            kept = [i for i, record in enumerate(objects) if not _is_deleted(record)]
             if len(kept) < len(objects):
                 objects, offsets = [objects[i] for i in kept], offsets[kept]
         columns = self._members.columns(list(map(self._members.taken_from, objects)))
@@ -277,7 +277,7 @@ _VERBS = {"op", "payload.op", "__deleted", "operationType", "eventName", "type"}
 _SIGN = re.compile(rb'"(op|__deleted|operationType|eventName|database)"')
 # Debezium's operations without a row: delete, truncate and message.
 _OF_NO_ROW = ("d", "t", "m")
-_OF_CHANGES = tuple(one.encode_name for one in msgspec.structs.fields(_Change))
+_OF_CHANGES = tuple(field.encode_name for field in msgspec.structs.fields(_Change))
 _SIGNS = frozenset(["op", "payload", "__deleted", "operationType", "eventName", "database"])
 
 

@@ -175,7 +175,7 @@ class LogSource:
     def _awaited(self, thread: int) -> dict[str, int]:
         """Return the offset up to which each log that a thread waits for has been read, by log identity."""
         read_to = list(self._read_to.items())
-        own = [one for one in read_to if one[1][0] == thread] or read_to
+        own = [entry for entry in read_to if entry[1][0] == thread] or read_to
         return {identity: end for identity, (_, end) in own}
 
     def _reading(self, partition: str, begin: int, *, follow: bool) -> Iterator[EventChunk]:
@@ -216,7 +216,7 @@ class LogSource:
     def _open_new(self, known: Collection[Path]) -> None:
         try:
             inside = self._path.iterdir() if self._path.is_dir() else ()
-            for folder in [self._path, *(one for one in inside if one.name.isdecimal())]:
+            for folder in [self._path, *(path for path in inside if path.name.isdecimal())]:
                 if folder not in known and is_log(folder):
                     log = LogReader(folder)
                     # A log that was added since this source opened holds only new records.

@@ -57,7 +57,7 @@ def _never_mentioned(files: Sequence[DataFile], names: list[str]) -> list[str]:
         for name in names
         for last in [name.rpartition(".")[2]]
     }
-    longest = max(len(needle) for each in needles.values() for needle in each)
+    longest = max(len(needle) for variants in needles.values() for needle in variants)
     searched = 0
     for file in files:
         before = b""

@@ -165,7 +165,7 @@ class JoinedReader:
         self._attributes = attributes
 
     def columns(self, file: DataFile) -> Sequence[str]:
-        joined = (name for each in self._attributes for name in each.table.schema.names)
+        joined = (name for attributes in self._attributes for name in attributes.table.schema.names)
         return list(dict.fromkeys([*self._reader.columns(file), *joined]))
 
     def head(self, file: DataFile) -> EventChunk | None:
@@ -175,8 +175,10 @@ class JoinedReader:
     def read(self, file: DataFile, begin: int) -> Iterator[EventChunk]:
         for chunk in self._reader.read(file, begin):
             columns = {name: chunk.columns[name] for name in chunk.columns.schema.names}
-            for each in self._attributes:
-                rows = pc.index_in(columns[each.key], each.table[each.key])
-                found = each.table.take(rows)
-                columns |= {name: found[name] for name in found.schema.names if name != each.key}
+            for attributes in self._attributes:
+                rows = pc.index_in(columns[attributes.key], attributes.table[attributes.key])
+                found = attributes.table.take(rows)
+                columns |= {
+                    name: found[name] for name in found.schema.names if name != attributes.key
+                }
             yield replace(chunk, columns=pa.RecordBatch.from_pydict(columns))

@@ -123,7 +123,7 @@ class OrderedReader:
             Span(file.partition, 0, chunks[-1].span.end),
             np.concatenate([chunk.offsets for chunk in chunks]),
             concatenated([chunk.columns for chunk in chunks]),
-            [one for chunk in chunks for one in chunk.rejected],
+            [record for chunk in chunks for record in chunk.rejected],
         )
         if self._by not in whole.columns.schema.names:
             names = ", ".join(whole.columns.schema.names)
@@ -145,8 +145,8 @@ class OrderedReader:
                 "or strings",
             ) from error
         n = len(order)
-        rejected = [replace(one, offset=n + i) for i, one in enumerate(usable_only.rejected)]
-        last = np.array([one.offset for one in usable_only.rejected], np.int64)
+        rejected = [replace(record, offset=n + i) for i, record in enumerate(usable_only.rejected)]
+        last = np.array([record.offset for record in usable_only.rejected], np.int64)
         before = np.append(usable_only.offsets[order.to_numpy()], last)
         return usable_only.columns.take(order), rejected, before
 

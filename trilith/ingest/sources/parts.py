@@ -176,7 +176,7 @@ def _moved(chunk: EventChunk, first: int) -> EventChunk:
         chunk,
         span=Span(span.partition, span.begin - first, span.end - first),
         offsets=chunk.offsets - first,
-        rejected=[replace(one, offset=one.offset - first) for one in chunk.rejected],
+        rejected=[replace(record, offset=record.offset - first) for record in chunk.rejected],
     )
 
 
@@ -189,5 +189,5 @@ def _up_to(chunk: EventChunk, end: int) -> EventChunk:
         span=replace(chunk.span, end=end),
         offsets=chunk.offsets[:rows],
         columns=chunk.columns.slice(0, rows),
-        rejected=[one for one in chunk.rejected if one.offset < end],
+        rejected=[record for record in chunk.rejected if record.offset < end],
     )

@@ -53,7 +53,7 @@ class KnownPartitions:
             self._by_file[name].append((partition, fingerprint))
             if fingerprint is not None and fingerprint.length:
                 self._by_fingerprint[fingerprint].append(partition)
-        self._lengths = sorted({one.length for one in self._by_fingerprint})
+        self._lengths = sorted({known.length for known in self._by_fingerprint})
 
     def __len__(self) -> int:
         return len(self._by_fingerprint)
@@ -73,7 +73,7 @@ class KnownPartitions:
         # Stores from earlier releases have names without a fingerprint.
         fitting += [partition for partition, fingerprint in own if fingerprint is None]
         same_name = self.of_file(file.partition)
-        fitting = [one for one in fitting if not _differ(parse_name(one)[0], file.path)]
+        fitting = [name for name in fitting if not _differ(parse_name(name)[0], file.path)]
         fitting.sort(key=lambda partition: partition not in same_name)
         return FileHead(
             KnownFile(file.partition, file.path, file.filesystem, Fingerprint.of(head)),
@@ -162,19 +162,22 @@ def _without_copies(looks: Sequence[FileHead], notes: list[str]) -> Iterator[Fil
     return (look for i, look in enumerate(looks) if i not in copies)
 
 
-def _differ(one: str, other: str) -> bool:
+def _differ(first: str, other: str) -> bool:
     """Return whether two paths have conflicting partition values, such as country=DE and country=FR."""
-    values, others = path_values(one), path_values(other)
+    values, others = path_values(first), path_values(other)
     return any(values[name] != others[name] for name in values.keys() & others.keys())
 
 
-def _shorter(one: KnownFile, other: KnownFile) -> KnownFile | None:
+def _shorter(first: KnownFile, other: KnownFile) -> KnownFile | None:
     """Return the file that is a prefix of the other or equal to it, or None if they differ."""
-    if one.fingerprint.length == other.fingerprint.length and one.fingerprint != other.fingerprint:
+    if (
+        first.fingerprint.length == other.fingerprint.length
+        and first.fingerprint != other.fingerprint
+    ):
         return None
-    for a, b in zip_longest(blocks_of(one), blocks_of(other), fillvalue=b""):
+    for a, b in zip_longest(blocks_of(first), blocks_of(other), fillvalue=b""):
         if a != b:
             if not a.startswith(b) and not b.startswith(a):
                 return None
-            return one if len(a) < len(b) else other
-    return one
+            return first if len(a) < len(b) else other
+    return first

@@ -134,7 +134,9 @@ class StagedSource:
     def resume(self, learned: Mapping[str, int], event_ts_us: int | None) -> None:
         named = [(stage_of(name), at) for name, at in learned.items()]
         for stage, source in self._sources.items():
-            own = {one[2]: at for one, at in named if one is not None and one[0] == stage}
+            own = {
+                parsed[2]: at for parsed, at in named if parsed is not None and parsed[0] == stage
+            }
             resume(source, own, event_ts_us)
 
     def records(self, partition: str) -> int:
@@ -146,7 +148,12 @@ class StagedSource:
         if stream is not None:
             named = ((stage_of(name), at) for name, at in positions.items())
             stream.keep(
-                consumer, {one[2]: at for one, at in named if one is not None and one[0] == "live"}
+                consumer,
+                {
+                    parsed[2]: at
+                    for parsed, at in named
+                    if parsed is not None and parsed[0] == "live"
+                },
             )
 
 
@@ -182,7 +189,7 @@ class StageSource:
             stream.wait(timeout_s)
 
     def partitions(self) -> Sequence[str]:
-        return [staged_name(self.stage, self._until_us, one) for one in self._source.partitions()]
+        return [staged_name(self.stage, self._until_us, name) for name in self._source.partitions()]
 
     def preview(self, partition: str) -> Iterator[EventChunk]:
         """Yield a partition's first records, including those outside this stage's range of event times."""

@@ -49,7 +49,7 @@ def names_within(batch: pa.RecordBatch, wanted: Iterable[str] = ()) -> list[str]
             found = list(keys_of(column.slice(0, _NAMED_ROWS), name))
             names |= dict.fromkeys(found)
             if found:
-                names |= dict.fromkeys(one for one in wanted if one.startswith(f"{name}."))
+                names |= dict.fromkeys(column for column in wanted if column.startswith(f"{name}."))
     return list(names)
 
 
@@ -118,7 +118,7 @@ class Selection:
 
     def __call__(self, batch: pa.RecordBatch) -> pa.RecordBatch:
         schema = batch.schema
-        plan = next((one for one in self._plans if one.schema.equals(schema)), None)
+        plan = next((plan for plan in self._plans if plan.schema.equals(schema)), None)
         if plan is None:
             plan = self._plan(schema)
             self._plans = (plan, *self._plans[: _MOST_PLANS - 1])
@@ -130,13 +130,17 @@ class Selection:
             found = project(batch, plan.paths, plan.names)
         for at, packed in plan.packed.items():
             name = plan.names[at]
-            parts = [member_column(one, batch.column(one), name) for one in packed]
+            parts = [member_column(column, batch.column(column), name) for column in packed]
             found = found.set_column(at, name, coalesced([*parts, found.column(at)]))
         return found
 
     def _plan(self, schema: pa.Schema) -> _Plan:
         stored = schema.names
-        carriers = (one for one in stored if not self._members.isdisjoint((one, *members_of(one))))
+        carriers = (
+            column
+            for column in stored
+            if not self._members.isdisjoint((column, *members_of(column)))
+        )
         names = list(dict.fromkeys([*self._names, *carriers]))
         packs = [name for name in stored if members_of(name)]
         packed = {
@@ -217,7 +221,7 @@ def _without_views(kind: Any) -> Any:
     if pt.is_binary_view(kind):
         return pa.large_binary()
     inner = [kind.field(i) for i in range(kind.num_fields)]
-    plain = [one.with_type(_without_views(one.type)) for one in inner]
+    plain = [field.with_type(_without_views(field.type)) for field in inner]
     if plain == inner:
         return kind
     if pt.is_map(kind):
@@ -233,7 +237,7 @@ def _names_in(field: pa.Field[Any], prefix: str = "") -> list[str]:
     name = prefix + field.name
     if members_of(name):
         return list(members_of(name))
-    return [name, *(found for each in inner for found in _names_in(each, name + "."))]
+    return [name, *(found for field in inner for found in _names_in(field, name + "."))]
 
 
 def _member(column: ArrowArray, name: str) -> ArrowArray:
@@ -292,7 +296,7 @@ def _binary_type(kind: Any) -> Any:
         return pa.map_(_binary_type(kind.key_type), _binary_type(kind.item_type))
     if pt.is_struct(kind):
         inner = [kind.field(i) for i in range(kind.num_fields)]
-        return pa.struct([pa.field(each.name, _binary_type(each.type)) for each in inner])
+        return pa.struct([pa.field(field.name, _binary_type(field.type)) for field in inner])
     return kind
 
 

@@ -93,6 +93,6 @@ def typed_value(column: Any) -> ArrowArray:
     kind = column.type
     names = [kind.field(i).name for i in range(kind.num_fields)] if pt.is_struct(kind) else []
     typed = [pc.struct_field(column, [name]) for name in names if TYPED_VALUE.fullmatch(name)]
-    used = [one for one in typed if one.null_count < len(one)] or typed[:1] or [column]
+    used = [array for array in typed if array.null_count < len(array)] or typed[:1] or [column]
     merged: ArrowArray = pc.coalesce(*unified(used)) if len(used) > 1 else used[0]
     return merged

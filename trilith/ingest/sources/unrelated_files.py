@@ -210,7 +210,7 @@ class RelatedFilesReader:
                 continue
             # A name that occurs together with the column in the data set is not a renaming of it.
             beside = part.columns if part is not None and name in part.columns else frozenset()
-            other = _likely_name(name, [one for one in own if one not in beside])
+            other = _likely_name(name, [column for column in own if column not in beside])
             if other is not None:
                 found[name] = other
         if not found:

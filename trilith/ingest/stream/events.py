@@ -105,7 +105,7 @@ class EventChunk:
         return replace(
             self,
             span=replace(self.span, partition=partition),
-            rejected=[replace(one, partition=partition) for one in self.rejected],
+            rejected=[replace(record, partition=partition) for record in self.rejected],
         )
 
 

@@ -16,8 +16,8 @@ if TYPE_CHECKING:
 def union(*skips: Skips) -> Skips:
     """Return the sorted union of the ranges, merging adjacent ranges and dropping empty ones."""
     gathered: dict[str, list[tuple[int, int]]] = {}
-    for each in skips:
-        for partition, ranges in each.items():
+    for skip in skips:
+        for partition, ranges in skip.items():
             gathered.setdefault(partition, []).extend((b, e) for b, e in ranges if b < e)
     return {partition: _joined(ranges) for partition, ranges in gathered.items() if ranges}
 

@@ -74,7 +74,10 @@ def _job_of(document: Document, environment: _Environment) -> LoadedJob:
             "the job file to compile all kernels"
         )
         raise JobFileError(
-            [replace(one, message=reported) if one.key in needed else one for one in error.problems]
+            [
+                replace(problem, message=reported) if problem.key in needed else problem
+                for problem in error.problems
+            ]
         ) from error
 
 
@@ -85,10 +88,10 @@ def _without(document: Document, path: KeyPath) -> Document:
 
 def _with_stand_in(value: Any, path: KeyPath = ()) -> Iterator[KeyPath]:
     if isinstance(value, dict):
-        for key, each in value.items():
-            if isinstance(each, str) and _STAND_IN in each:
+        for key, item in value.items():
+            if isinstance(item, str) and _STAND_IN in item:
                 yield (*path, key)
-            yield from _with_stand_in(each, (*path, key))
+            yield from _with_stand_in(item, (*path, key))
     elif isinstance(value, list):
-        for place, each in enumerate(value):
-            yield from _with_stand_in(each, (*path, place))
+        for place, item in enumerate(value):
+            yield from _with_stand_in(item, (*path, place))

@@ -208,7 +208,7 @@ class _SampleTotals:
         self._records += records.end - records.begin
         self._unusable += len(rejected)
         self._usability.record(records.end - records.begin, rejected)
-        self._blamed.update((one.reason, one.value) for one in rejected)
+        self._blamed.update((record.reason, record.value) for record in rejected)
         self._examples += batch.size
         if batch.impressions is not None:
             self._has_events |= bool(np.isnan(batch.impressions[:, CLICK]).any())
@@ -310,7 +310,11 @@ class _Columns:
 
     def facts(self) -> list[ColumnFacts]:
         found = []
-        for at in ((one.name, column) for one in self._features.features for column in one.columns):
+        for at in (
+            (feature.name, column)
+            for feature in self._features.features
+            for column in feature.columns
+        ):
             least, most = self._ranges.get(at, (None, None))
             ids = self._ids.get(at)
             found.append(

@@ -66,7 +66,7 @@ def check(poll: DataPreview) -> Iterator[str]:
 
 def rounded_ids(spec: FeatureSpec, records: pa.RecordBatch | pa.Table) -> Iterator[str]:
     """Yield a warning for each column of IDs with floats that are too large to be exact integers."""
-    ids = {one.column for one in spec.features if isinstance(one, ValueFeature)}
+    ids = {feature.column for feature in spec.features if isinstance(feature, ValueFeature)}
     for name, kind in zip(records.schema.names, records.schema.types, strict=True):
         if name in ids and pa.types.is_floating(kind):
             values = np.asarray(records[name])
@@ -79,23 +79,29 @@ class IdSample:
 
     def __init__(self, spec: FeatureSpec) -> None:
         self._spec = spec
-        self._features = {one.column: one for one in spec.features if isinstance(one, ValueFeature)}
+        self._features = {
+            feature.column: feature
+            for feature in spec.features
+            if isinstance(feature, ValueFeature)
+        }
         self._values: dict[str, list[Column]] = {}
 
     def add(self, examples: pa.RecordBatch) -> None:
         rows = InputRows(examples, np.zeros(examples.num_rows, np.int64), self._spec.missing)
-        for column, one in self._features.items():
+        for column, feature in self._features.items():
             if column in rows:
-                fids, values = one.identified(rows)
+                fids, values = feature.identified(rows)
                 present = texts(take(values, np.flatnonzero(~is_missing(fids))))[0]
                 self._values.setdefault(column, []).append(present)
 
     def notes(self) -> Iterator[str]:
         """Yield one warning per problem found in the IDs. The first three words identify the problem."""
         features = self._spec.features
-        owners = {one.by for one in features if isinstance(one, History)}
-        owners |= {one.attribute_of for one in features if one.attribute_of}
-        owned = {column for one in features if one.name in owners for column in one.columns}
+        owners = {feature.by for feature in features if isinstance(feature, History)}
+        owners |= {feature.attribute_of for feature in features if feature.attribute_of}
+        owned = {
+            column for feature in features if feature.name in owners for column in feature.columns
+        }
         for column, parts in self._values.items():
             counted: Any = pc.call_function("value_counts", [pa.concat_arrays(parts)])
             values, counts = counted.field("values"), counted.field("counts").to_numpy()

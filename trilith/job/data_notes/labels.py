@@ -29,7 +29,7 @@ def check(poll: DataPreview) -> Iterator[str]:
     if isinstance(poll.examples.label, EventWeights):
         return  # a recommender has no label that could leak
     spec, reported = poll.examples, _label_columns(poll.examples)
-    computed = {one.name: tuple(one.of) for one in spec.features.computed}
+    computed = {column.name: tuple(column.of) for column in spec.features.computed}
     for feature in spec.features.features:
         for column in feature.columns:
             for raw in computed.get(column, (column,)):
@@ -70,7 +70,7 @@ def check_delays(poll: DataPreview) -> Iterator[str]:
     if not (delay and delay.known_at and isinstance(time, EventTimeSpec)) or poll.examples.explode:
         return
     heads = poll.source.read("", 0) if isinstance(poll.source, MemorySource) else poll.heads
-    for columns in islice(chain(poll.first_chunks(), (one.columns for one in heads)), 1):
+    for columns in islice(chain(poll.first_chunks(), (head.columns for head in heads)), 1):
         rows = InputRows(poll.examples.features.with_computed(columns)[0], np.empty(0, np.int64))
         rows.encodings = poll.examples.encodings
         times, labels = time.extract(rows), poll.examples.label.extract(rows)

@@ -89,8 +89,8 @@ def _repeated(head: EventChunk, name: str) -> int:
         return 0
     before = first[numbers[again]]
     if any(
-        row_text(head.columns, one) != row_text(head.columns, other)
-        for one, other in zip(again.tolist(), before.tolist(), strict=True)
+        row_text(head.columns, row) != row_text(head.columns, other)
+        for row, other in zip(again.tolist(), before.tolist(), strict=True)
     ):
         return 0
     return len(again)

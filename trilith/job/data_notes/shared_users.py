@@ -30,8 +30,8 @@ def check(poll: DataPreview) -> Iterator[str]:
         # Partitions that follow each other in time, such as daily files, are never read side by side.
         begin_us = max(times_us.min() for _, times_us in pair)
         end_us = min(times_us.max() for _, times_us in pair)
-        one, other = (users[(at >= begin_us) & (at <= end_us)] for users, at in pair)
-        if np.isin(one, other).any():
+        first, other = (users[(at >= begin_us) & (at <= end_us)] for users, at in pair)
+        if np.isin(first, other).any():
             yield (
                 f"{poll.workers} workers read partitions that share users, so a worker misses the events "
                 "that a user has just had in other partitions, and recommendations get worse: partition "
@@ -43,7 +43,7 @@ def check(poll: DataPreview) -> Iterator[str]:
 def _events(poll: DataPreview, user: str) -> Iterator[tuple[U64, I64]]:
     """Yield the users and times of each previewed partition's first events."""
     features, event_time = poll.examples.features, poll.examples.event_time
-    feature = {one.name: one for one in features.with_fids}[user]
+    feature = {feature.name: feature for feature in features.with_fids}[user]
     for records in [*poll.first_chunks()] or [head.columns for head in poll.heads]:
         times_us = np.zeros(records.num_rows, np.int64)
         rows = InputRows(records, times_us, features.missing)

@@ -42,7 +42,11 @@ def undeclared_slates(examples: ExampleSpec, chunks: Iterator[pa.RecordBatch]) -
     if records is None:
         return
     times = slate_keys(records, [time], features.missing)
-    for name in (one.columns[0] for one in features.with_fids if one.columns and not one.has_many):
+    for name in (
+        feature.columns[0]
+        for feature in features.with_fids
+        if feature.columns and not feature.has_many
+    ):
         ids = slate_keys(records, [name], features.missing)
         repeats = np.count_nonzero((times[1:] == times[:-1]) & (ids[1:] == ids[:-1]))
         if repeats >= _REPEATED * len(ids) and len(np.unique(ids[is_in_slate(ids)])) >= _LEAST_IDS:
@@ -62,10 +66,10 @@ def check_shared_ids(poll: DataPreview) -> Iterator[str]:
     keys = {
         head.span.partition: poll.examples.features.slate_keys(head.columns) for head in poll.heads
     }
-    for one, other in combinations(keys, 2):
-        if is_in_slate(np.intersect1d(keys[one], keys[other])).any():
+    for first, other in combinations(keys, 2):
+        if is_in_slate(np.intersect1d(keys[first], keys[other])).any():
             yield (
-                f"{title_of(one)} and {title_of(other)} share values of {column}. If those are different slates, give them "
+                f"{title_of(first)} and {title_of(other)} share values of {column}. If those are different slates, give them "
                 "different IDs. If they are one slate, use one worker or keep each slate in one partition: otherwise a label "
                 "is trained on before the rest of its slate is predicted, and metrics are too good"
             )

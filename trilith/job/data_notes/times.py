@@ -72,9 +72,14 @@ def _record(spec: EventTimeSpec, columns: pa.RecordBatch) -> str | None:
         if len(times):
             return None
         fitting = _fitting(spec, columns, map("".join, product(_DAYS, _CLOCKS)))
-        way = " or ".join(f'"{one}"' for one in fitting[:2]) or "a matching strptime pattern"
+        way = (
+            " or ".join(f'"{time_format}"' for time_format in fitting[:2])
+            or "a matching strptime pattern"
+        )
         return f"{found}, which is not read as a time: set event_time.format: {way}"
-    written = [one for one in _WRITTEN if values.min() >= 10 ** (_digits(one) - 1)]
+    written = [
+        time_format for time_format in _WRITTEN if values.min() >= 10 ** (_digits(time_format) - 1)
+    ]
     others = (*written, *_LARGE, *(_SMALL if spec.format == AUTO else ()))
     fitting = _fitting(spec, columns, others)
     read = f"read as {_shown(times[0])}" if len(times) else "which is not read as a time"
@@ -92,9 +97,9 @@ def _record(spec: EventTimeSpec, columns: pa.RecordBatch) -> str | None:
 
 def _fitting(spec: EventTimeSpec, columns: pa.RecordBatch, formats: Iterable[str]) -> Sequence[str]:
     return [
-        one
-        for one in formats
-        if _are_likely(_times(replace(spec, format=one), columns), columns.num_rows)
+        time_format
+        for time_format in formats
+        if _are_likely(_times(replace(spec, format=time_format), columns), columns.num_rows)
     ]
 
 

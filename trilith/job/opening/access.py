@@ -24,8 +24,8 @@ def access(job: LoadedJob, errors: ErrorLocations, service: str, section: Any) -
     return {
         "tls": None if section.tls is None else _tls(job, section.tls),
         "tokens": tuple(
-            _token(job, errors, (service, "tokens", number), one)
-            for number, one in enumerate(section.tokens)
+            _token(job, errors, (service, "tokens", number), token)
+            for number, token in enumerate(section.tokens)
         ),
     }
 
@@ -58,7 +58,7 @@ def _token(
 
 def token_variables(settings: JobSettings) -> list[str]:
     services = (settings.serve, settings.events, settings.admin, settings.status_page)
-    tokens: list[Any] = [one for service in services if service for one in service.tokens]
+    tokens: list[Any] = [token for service in services if service for token in service.tokens]
     return [token.env for token in tokens if token.env is not None]
 
 

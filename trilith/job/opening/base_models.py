@@ -85,21 +85,21 @@ class StoredBases:
     def snapshots(self) -> list[Snapshot]:
         """Return the snapshots, newest first. Raises StoreError, or NoCheckpointError if there are none."""
         found = [
-            one
-            for one in CheckpointCatalog(open_location(self.url)).snapshots()
-            if one.name != LAST_GOOD and not one.name.startswith(HELD_BY)
+            snapshot
+            for snapshot in CheckpointCatalog(open_location(self.url)).snapshots()
+            if snapshot.name != LAST_GOOD and not snapshot.name.startswith(HELD_BY)
         ]
         if not found:
             raise NoCheckpointError(
                 f"store {printable_url(self.url)} has no snapshot to use as a base model; train job "
                 f"{self.spec.name}, then run: ps-admin snapshot create -t {printable_url(self.url)}"
             )
-        return sorted(found, key=lambda one: one.created_us, reverse=True)
+        return sorted(found, key=lambda snapshot: snapshot.created_us, reverse=True)
 
     def check(self) -> None:
         """Raise SpecError if none of the store's snapshots is compatible with this job's features."""
         snapshots = self.snapshots()
-        if all(self._invalid_record(one) for one in snapshots):
+        if all(self._invalid_record(snapshot) for snapshot in snapshots):
             raise SpecError(
                 f"snapshot {snapshots[0].name} cannot be the base model: {self._invalid_record(snapshots[0])}"
             )
@@ -118,9 +118,11 @@ class StoredBases:
             return held
         with _READING:
             snapshots = self.snapshots()
-            chosen = next((one for one in snapshots if one.created_us == number), None)
+            chosen = next(
+                (snapshot for snapshot in snapshots if snapshot.created_us == number), None
+            )
             if chosen is None:
-                fitting = (one for one in snapshots if not self._invalid_record(one))
+                fitting = (snapshot for snapshot in snapshots if not self._invalid_record(snapshot))
                 chosen = next(fitting, None)
                 if chosen is None or chosen.created_us < number:
                     raise NoCheckpointError(
@@ -189,11 +191,15 @@ class StoredBases:
         if stored is None:
             return "it was written by a release that did not store feature definitions"
         # The two jobs may keep a feature in different tables.
-        read = tuple(replace(one, table="") for one in stored if one.in_use)
-        names = {one.name for one in read}
-        there = tuple(replace(one, table="") for one in own if one.name in names and one.in_use)
-        missing = names - {one.name for one in there}
-        if any(one.kind == PairCount.kind and one.name in missing for one in read):
+        read = tuple(replace(feature, table="") for feature in stored if feature.in_use)
+        names = {feature.name for feature in read}
+        there = tuple(
+            replace(feature, table="")
+            for feature in own
+            if feature.name in names and feature.in_use
+        )
+        missing = names - {feature.name for feature in there}
+        if any(feature.kind == PairCount.kind and feature.name in missing for feature in read):
             return "it uses pair counts; copy its `pairs` and its features to this job"
         if missing:
             return f"it uses the features {', '.join(sorted(missing))}; add them to this job"

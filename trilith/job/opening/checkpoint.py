@@ -168,7 +168,9 @@ def _bases(
                 spec, taken_over(replace(piece, dense={}), spec, reset_filter, None)
             )
         head = check_weights(spec, taken_over(piece, spec, reset_filter, resliced))
-        begun = DenseStore([one for one in spec.dense if one.key not in head.dense], spec.seed)
+        begun = DenseStore(
+            [variable for variable in spec.dense if variable.key not in head.dense], spec.seed
+        )
         yield replace(head, dense={**head.dense, **begun.export()})
 
     return list(map(pieces, sorted(manifest.shards, key=lambda chain: chain.shard), specs))

@@ -37,7 +37,7 @@ def events_section(job: LoadedJob, errors: ErrorLocations) -> EventsServiceSecti
             f"found {section.listen}, which other machines reach, so anyone could send training data: "
             "add events.tokens, or listen on 127.0.0.1",
         )
-    limited, at = [one.feedback_only for one in section.tokens], ("events", "tokens")
+    limited, at = [token.feedback_only for token in section.tokens], ("events", "tokens")
     if limited and all(limited):
         errors.reject(at, "the job itself needs a token without feedback_only; add a secret one")
     if any(limited) and job.settings.join is None and job.settings.serve.impressions is None:

@@ -43,7 +43,10 @@ def check_feedback_path(job: LoadedJob, errors: ErrorLocations) -> None:
             f"trained on; set source: {{format: {wanted}}}, or, if another program reads them, add "
             f"{join.examples} to events.other_streams",
         )
-    made = {*join.labels, *(f"{name}_delay_us" for name, one in join.labels.items() if one.delay)}
+    made = {
+        *join.labels,
+        *(f"{name}_delay_us" for name, label in join.labels.items() if label.delay),
+    }
     labels = _label_columns(job)
     if impressions is not None and labels and made.isdisjoint(labels):
         errors.reject(
@@ -122,8 +125,8 @@ def stream_rules(job: LoadedJob, errors: ErrorLocations) -> StreamRules:
 
 def _source_rules(job: LoadedJob, stream: str, errors: ErrorLocations) -> SourceRules:
     settings, explode = job.settings, job.settings.explode
-    features = {name for one in settings.features for name in one.feature().columns}
-    features |= {name for one in (settings.computed or {}).values() for name in one.of}
+    features = {name for feature in settings.features for name in feature.feature().columns}
+    features |= {name for column in (settings.computed or {}).values() for name in column.of}
     columns = {*named_columns(job), *features}
     if explode is None:
         required = () if draws_negatives(job) or is_feed(job) else _label_columns(job)
@@ -156,7 +159,7 @@ def _join_rules(job: LoadedJob, join: JoinSection) -> JoinRules:
 
 def _label_columns(job: LoadedJob) -> tuple[str, ...]:
     labels = job.settings.labels or ([job.settings.label] if job.settings.label else [])
-    return tuple(dict.fromkeys(one.column for one in labels))
+    return tuple(dict.fromkeys(label.column for label in labels))
 
 
 def reads_examples(job: LoadedJob, join: JoinSection) -> bool:

@@ -89,7 +89,7 @@ def followed_model(
 
 
 def _loads(job: LoadedJob) -> tuple[str, ...]:
-    of_features = (name for one in job.settings.features for name in one.feature().loads)
+    of_features = (name for feature in job.settings.features for name in feature.feature().loads)
     return (*job.settings.model.loads, *of_features)
 
 

@@ -150,7 +150,7 @@ def open_join(
         errors.reject(("join",), "the job file has no join section; add join: {labels: {click: …}}")
     folder, consumer = streams_folder(job), consumer_of(part, parts)
     state = folder / JOINER_STATE / section.examples
-    others = [one.name for one in state.glob("*")]
+    others = [path.name for path in state.glob("*")]
     if any(name not in {consumer_of(n, parts) for n in range(parts)} for name in others):
         raise JoinStoreError(
             f"the joiner state in {state} was written with a different number of parts "

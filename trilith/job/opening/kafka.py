@@ -120,14 +120,14 @@ def check_registry(
             f"a schema registry is for payload: avro and payload: protobuf, not {section.payload}; "
             "change the payload, or remove the registry",
         )
-    urls = [one.strip() for one in own.url.split(",")]
+    urls = [part.strip() for part in own.url.split(",")]
     if not all(map(_URL.fullmatch, urls)):
         errors.reject(
             (*at, "url"),
             "the registry URL should be like https://HOST:PORT, with an optional path; give "
             "credentials as username and password, or token",
         )
-    if own.tls is not None and not all(one.startswith("https:") for one in urls):
+    if own.tls is not None and not all(url.startswith("https:") for url in urls):
         errors.reject((*at, "tls"), "TLS settings need an https URL; change url, or remove tls")
     if (own.username is None) != (own.password is None):
         errors.reject(at, "the registry has only one of username and password; give both")

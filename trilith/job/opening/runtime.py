@@ -88,7 +88,9 @@ def train_section(job: LoadedJob, errors: ErrorLocations) -> TrainSection:
     return replace(
         train,
         early_stopping=train.early_stopping and not is_endless,
-        padded=tuple(k for k, one in sources.items() if getattr(one, "payload", None) == "arrow"),
+        padded=tuple(
+            k for k, source in sources.items() if getattr(source, "payload", None) == "arrow"
+        ),
         predicts=job.settings.model.predicts,
         compensates=job.settings.model.predicts and not job.settings.model.adds_evidence,
         passes=train.passes if stages is None else stages.passes,
@@ -170,7 +172,9 @@ def _check_impressions(job: LoadedJob, errors: ErrorLocations) -> None:
     section = logged_impressions(job)
     if section is None:
         return
-    columns = {getattr(one, "column", None) or one.name for one in job.settings.features}
+    columns = {
+        getattr(feature, "column", None) or feature.name for feature in job.settings.features
+    }
     if section.item is not None and section.item not in columns:
         errors.reject(
             ("serve", "impressions", "item"),

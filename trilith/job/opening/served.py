@@ -35,7 +35,9 @@ def served_scores(job: LoadedJob, metrics: MetricsSpec, *, follow: bool) -> Serv
     from trilith.serving.server.impressions import MODEL
 
     of_numbers = metrics.heads[0][1] if metrics.heads else metrics.of_numbers
-    held = ((name, one) for name, one in logged_position(job).items() if not isinstance(one, str))
+    held = (
+        (name, value) for name, value in logged_position(job).items() if not isinstance(value, str)
+    )
     return ServedScores(SCORE, MODEL, job.name, of_numbers, tuple(held))
 
 
@@ -47,15 +49,21 @@ def loop_of(job: LoadedJob, recommended: str | None) -> LoopSpec | None:
     settings, join, logged = job.settings, job.settings.join, logged_impressions(job)
     if join is None or not reads_examples(job, join) or draws_negatives(job):
         return None
-    trained = [one.column for one in (settings.label, *(settings.labels or ())) if one is not None]
+    trained = [
+        label.column for label in (settings.label, *(settings.labels or ())) if label is not None
+    ]
     name = next(name for name in (*trained, *join.labels) if name in join.labels)
     label, first_s, pending_s = join.labels[name], join.first_window or 0.0, 0.0
     adds_late = label.value in ("occurred", "ignored", "first")
     if join.policy == "fake_negatives":
         pending_s = label.window
     elif join.policy == "two_windows" and label.window > first_s and adds_late:
-        pending_s = max(one.window for one in join.labels.values()) - first_s
+        pending_s = max(label.window for label in join.labels.values()) - first_s
     names_items = logged is None or logged.item is not None
     logs_all = logged is not None and logged.top is None
-    ttls = (getattr(one, "ttl", None) for one in settings.features if one.name == recommended)
+    ttls = (
+        getattr(feature, "ttl", None)
+        for feature in settings.features
+        if feature.name == recommended
+    )
     return LoopSpec(name, pending_s, adds_late, names_items, logs_all, next(ttls, None))

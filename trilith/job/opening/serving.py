@@ -27,7 +27,7 @@ def why_in_threads(settings: JobSettings) -> str:
         "the job has computed columns": settings.computed,
         "the job loads a PyTorch module or a text encoder": serve.modules
         or settings.model.loads
-        or any(hasattr(one, "encoder") for one in settings.features),
+        or any(hasattr(feature, "encoder") for feature in settings.features),
         "this system has no shared memory files": not has_memory_files(),
         "ulimit -f limits shared memory files": getrlimit(RLIMIT_FSIZE)[0] != RLIM_INFINITY,
     }

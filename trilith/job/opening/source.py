@@ -184,7 +184,7 @@ def _open_table(
 
 def _there(reader: Reader, files: Sequence[DataFile], names: Sequence[str]) -> list[str]:
     known: set[str] = set()
-    for file in {id(one): one for one in (*files[:1], *files[-1:])}.values():
+    for file in {id(file): file for file in (*files[:1], *files[-1:])}.values():
         with suppress(SourceError):
             known.update(reader.columns(file))
     return [name for name in names if name in known]
@@ -280,14 +280,19 @@ def _check_columns(
     features. Attributes may come from the history alone, and a feed's impressions have no type or guest.
     """
     settings, model = job.settings, job.settings.model
-    columns_of = {one.name: getattr(one, "column", None) or one.name for one in settings.features}
+    columns_of = {
+        feature.name: getattr(feature, "column", None) or feature.name
+        for feature in settings.features
+    }
     sent: set[str | None] = set()
     if settings.join is not None and settings.serve.impressions is not None:
         sent.update(columns_of.values())
-        sent.update(name for one in (settings.computed or {}).values() for name in one.of)
+        sent.update(name for column in (settings.computed or {}).values() for name in column.of)
     if settings.stages is not None:
         sent.update(
-            columns_of[one.name] for one in settings.features if getattr(one, "attribute_of", None)
+            columns_of[feature.name]
+            for feature in settings.features
+            if getattr(feature, "attribute_of", None)
         )
     if isinstance(model, RecommenderModel) and settings.label is not None:
         sent |= {model.event, columns_of.get(model.guest or "")}

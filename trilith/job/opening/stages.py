@@ -122,7 +122,12 @@ def check_stages(job: LoadedJob, errors: ErrorLocations) -> EventTimeSpec:
 def _item_columns(job: LoadedJob, errors: ErrorLocations) -> list[str]:
     """Validate the job's features, and return the columns of the item that it recommends, if any."""
     spec = feature_spec(job, feature_slots(job.settings.features, None), errors)
-    return [name for one in spec.features if one.name == spec.recommended for name in one.columns]
+    return [
+        name
+        for feature in spec.features
+        if feature.name == spec.recommended
+        for name in feature.columns
+    ]
 
 
 def _as_source(job: LoadedJob, section: StagesSection) -> LoadedJob:

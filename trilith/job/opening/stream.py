@@ -83,7 +83,7 @@ def open_stream(
             earlier = partial(_examples, plan, clock, request.skips)
             prepared = with_replays(prepared, plan.train.replay, earlier)
         if number:
-            prepared = (one.repeated_from(0) for one in prepared)
+            prepared = (batch.repeated_from(0) for batch in prepared)
         yield number, _as_old(prepared) if stage == "history" else prepared
 
 
@@ -271,7 +271,7 @@ def _read_again(plan: Plan, clock: Clock, skips: Skips, span: Span) -> Iterator[
 
 def _examples(plan: Plan, clock: Clock, skips: Skips, span: Span) -> Batch:
     """Read the examples in a range of stream offsets again, for replay. Raises SourceError."""
-    batches = [each.batch for each in _read_again(plan, clock, skips, span)]
+    batches = [prepared.batch for prepared in _read_again(plan, clock, skips, span)]
     if not batches:
         raise SourceError(span.partition, span.begin, "the source no longer holds these records")
     return concatenated(batches)

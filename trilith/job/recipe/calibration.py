@@ -32,7 +32,9 @@ def calibration_of(
         )
     if section.by is None:
         return PlattScaling(memory=section.memory)
-    plain = {one.name: one for one in features.features if isinstance(one, Categorical)}
+    plain = {
+        feature.name: feature for feature in features.features if isinstance(feature, Categorical)
+    }
     feature = plain.get(section.by)
     if feature is None:
         errors.reject(

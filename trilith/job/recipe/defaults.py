@@ -122,8 +122,11 @@ class Defaults:
             return Decision(settings.train.floor, "the job sets it", key)
         if stored is not None:
             return Decision(stored.floor.value, stored.floor.reason or "the store has none", key)
-        chosen = [settings.dense.optimizer, *(one.optimizer for one in settings.tables.values())]
-        if any(one and not isinstance(one, Kalman) for one in chosen):
+        chosen = [
+            settings.dense.optimizer,
+            *(table.optimizer for table in settings.tables.values()),
+        ]
+        if any(optimizer and not isinstance(optimizer, Kalman) for optimizer in chosen):
             return Decision(False, "the job sets an optimizer", key)
         return Decision(True, "predictions shrink while they lose to the base rate", key)
 
@@ -151,7 +154,7 @@ class Defaults:
         """Return the factory for the job's model. `stages` has each stage's settings, or None."""
         if not self._model.predicts:
             return ModelFactory(self._model, layout, self.loss.heads)
-        options = {name: one for name, one in stages.items() if one is not None}
+        options = {name: stage for name, stage in stages.items() if stage is not None}
         if self.recipe.stacking.value:
             required = (
                 self._module_inputs(statistics) if statistics and self._model.loads else frozenset()
@@ -170,12 +173,13 @@ class Defaults:
         """Return the statistics that a user's module gets without stacking, because its code may name them."""
         reads_all = statistics.depend_on_slate or getattr(self.job.settings.statistics, "of", None)
         return frozenset(
-            one.name
-            for one in statistics.inputs
+            statistic.name
+            for statistic in statistics.inputs
             if reads_all
-            or one.measure == "mean"
-            or (one.measure == "rate" and one.window_s in statistics.windows_s[-2:])
-            or (one.measure, one.outcome, one.window_s) == ("count", VIEW, statistics.windows_s[-1])
+            or statistic.measure == "mean"
+            or (statistic.measure == "rate" and statistic.window_s in statistics.windows_s[-2:])
+            or (statistic.measure, statistic.outcome, statistic.window_s)
+            == ("count", VIEW, statistics.windows_s[-1])
         )
 
     def row_optimizer(self, table: str, layout: FeatureLayout) -> Optimizer:

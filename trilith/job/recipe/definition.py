@@ -60,7 +60,9 @@ def definition_of(job: LoadedJob, recipe: ModelRecipe | None = None) -> dict[str
     if settings.base is not None:
         paths = {key: root["base"][key] for key in ("job", "store") if root["base"].get(key)}
         folder = job.document.folder
-        found["base"] = root["base"] | {key: url_or_path(one, folder) for key, one in paths.items()}
+        found["base"] = root["base"] | {
+            key: url_or_path(path, folder) for key, path in paths.items()
+        }
     return found
 
 
@@ -70,7 +72,7 @@ def without_definition(keys: dict[str, Any]) -> dict[str, Any]:
     for name, value in keys.items():
         if isinstance(value, dict) and name in (*_INNER_KEYS, "train"):
             own = {*_INNER_KEYS.get(name, value)} - _HOW_TO_RUN
-            if rest := {key: one for key, one in value.items() if key not in own}:
+            if rest := {key: item for key, item in value.items() if key not in own}:
                 found[name] = rest
         elif name not in (*_WHOLE_KEYS, "base", "train", "serve"):
             found[name] = value
@@ -79,5 +81,5 @@ def without_definition(keys: dict[str, Any]) -> dict[str, Any]:
 
 def code_of(keys: dict[str, Any]) -> list[str]:
     """Return the Python functions and classes that a job's model imports, as MODULE:NAME."""
-    names = [one["function"] for one in (keys.get("computed") or {}).values()]
+    names = [column["function"] for column in (keys.get("computed") or {}).values()]
     return [*filter(None, [*names, (keys.get("model") or {}).get("module")])]

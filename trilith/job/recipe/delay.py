@@ -27,9 +27,9 @@ def delay_of(job: LoadedJob, errors: ErrorLocations) -> LabelDelay | None:
     An example with several labels waits for the longest delay, as it does in the joiner.
     """
     settings = job.settings
-    labels = [one for one in (settings.label, *(settings.labels or ())) if one is not None]
-    delays_s = [one.delay for one in labels if one.delay is not None]
-    columns = {one.known_at for one in labels if one.known_at is not None}
+    labels = [label for label in (settings.label, *(settings.labels or ())) if label is not None]
+    delays_s = [label.delay for label in labels if label.delay is not None]
+    columns = {label.known_at for label in labels if label.known_at is not None}
     if not (delays_s or columns):
         return None
     time = event_time_of(job, errors)

@@ -67,9 +67,13 @@ def feature_spec(
     names = [section.name for section in sections]
     unscaled = set() if learned is None else _unscaled(learned, names)
     reset = () if learned is None else learned.reset
-    known = {one.name: dict(one.settings) for one in stored or () if one.name not in reset}
+    known = {
+        feature.name: dict(feature.settings)
+        for feature in stored or ()
+        if feature.name not in reset
+    }
     labels = job.settings.labels or [job.settings.label]
-    is_squared = all(one is not None and one.loss == "squared" for one in labels)
+    is_squared = all(label is not None and label.loss == "squared" for label in labels)
     features: dict[int, Feature] = {}
     for place, section in enumerate(sections):
         path = ("features", place)
@@ -154,7 +158,9 @@ def _with_default_pooling(
     known: The settings of the stored features by name. names: The names of the job's features.
     """
     # A history that is new to the store may be a renamed one.
-    before = [history.name] if history.name in known else [one for one in known if one not in names]
+    before = (
+        [history.name] if history.name in known else [name for name in known if name not in names]
+    )
     if not any(known[name] == history.meaning() for name in before):
         return replace(history, pooling="mean")
     logger.warning("%s", unstable_sum_warning(history.name))
@@ -182,14 +188,18 @@ def _recommended(
         return settings.model.item
     if settings.serve.recommend is None:
         return None
-    held = {one.name for one in settings.features if getattr(one, "in_requests", None) is not None}
+    held = {
+        feature.name
+        for feature in settings.features
+        if getattr(feature, "in_requests", None) is not None
+    }
     allowed = [
-        one.name
-        for one in features
-        if one.reads == "id"
-        and not one.is_remembered
-        and one.name not in held
-        and one.columns[0] not in (settings.computed or {})
+        feature.name
+        for feature in features
+        if feature.reads == "id"
+        and not feature.is_remembered
+        and feature.name not in held
+        and feature.columns[0] not in (settings.computed or {})
     ]
     item = settings.serve.recommend.item
     if item not in allowed:
@@ -206,8 +216,8 @@ def _check_available(job: LoadedJob, features: Collection[Feature], errors: Erro
     section = job.settings.serve.recommend
     if section is None or section.available is None:
         return
-    own = (one for one in features if one.attribute_of == section.item)
-    allowed = [one.name for one in own if not (one.is_vector or one.has_many)]
+    own = (feature for feature in features if feature.attribute_of == section.item)
+    allowed = [feature.name for feature in own if not (feature.is_vector or feature.has_many)]
     if section.available not in allowed:
         errors.reject(
             ("serve", "recommend", "available"),
@@ -223,8 +233,8 @@ def drawn_items(job: LoadedJob) -> tuple[int, int] | None:
     draw = None if settings.negatives is None else settings.negatives.draw
     if draw is None or (section := settings.serve.recommend) is None:
         return None
-    own = (one.feature() for one in settings.features if one.name == section.item)
-    is_drawn = any(name in draw.columns for one in own for name in one.columns)
+    own = (feature.feature() for feature in settings.features if feature.name == section.item)
+    is_drawn = any(name in draw.columns for feature in own for name in feature.columns)
     return (draw.per_record, draw.pool) if is_drawn else None
 
 
@@ -233,14 +243,14 @@ def update_rule(job: LoadedJob, labels: Sequence[str]) -> UpdateRule | None:
     settings = job.settings
     if settings.explode is not None:
         return None
-    computed = {name: one.of for name, one in (settings.computed or {}).items()}
+    computed = {name: column.of for name, column in (settings.computed or {}).items()}
     missing = USUAL_MISSING if settings.missing is None else MissingTexts(settings.missing, ())
     model, item = (
         settings.model,
         None if settings.serve.recommend is None else settings.serve.recommend.item,
     )
     item = model.item if isinstance(model, RecommenderModel) else item
-    features = [one.feature() for one in settings.features]
+    features = [section.feature() for section in settings.features]
     # With drawn negatives, an item alone is an anonymous click.
     return UpdateRule.of(
         features, labels, computed, missing, None if draws_negatives(job) else item
@@ -273,7 +283,7 @@ def _unscaled(learned: TrainedModel, names: Sequence[str]) -> Collection[str]:
     stored = learned.description.features
     if stored is None:
         return names
-    return {one.name for one in stored if dict(one.settings).get("scale") == "1"}
+    return {feature.name for feature in stored if dict(feature.settings).get("scale") == "1"}
 
 
 def named_features(job: LoadedJob, features: FeatureSpec) -> tuple[ValueFeature, ...]:
@@ -355,7 +365,9 @@ def explode_of(
         )
     columns: Any = section.lists
     lists = columns if isinstance(columns, dict) else {name: name for name in columns}
-    vectors = {name for one in features.features if one.is_vector for name in one.columns}
+    vectors = {
+        name for feature in features.features if feature.is_vector for name in feature.columns
+    }
     whole = tuple(source for name, source in lists.items() if name in vectors)
     spec = replace(
         section,

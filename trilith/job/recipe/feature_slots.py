@@ -42,16 +42,18 @@ def feature_slots(sections: Sequence[FeatureSection], stored: Features | None) -
             else 0
             for place, section in enumerate(sections)
         )
-        listed = [slot for slot, one in zip(by_place, sections, strict=True) if not one.is_added]
+        listed = [
+            slot for slot, section in zip(by_place, sections, strict=True) if not section.is_added
+        ]
         unused = (slot for slot in count(len(listed) + 1) if slot not in listed)
         added = islice(unused, len(sections) - len(listed))
         return FeatureSlots(tuple(range(len(sections))), (*listed, *added))
     places = {section.name: place for place, section in enumerate(sections)}
-    known = {one.name: one for one in stored}
-    order = [places[one.name] for one in stored if one.name in places]
+    known = {feature.name: feature for feature in stored}
+    order = [places[feature.name] for feature in stored if feature.name in places]
     order += [place for name, place in places.items() if name not in known]
     slots = [0] * len(sections)
-    taken = {one.slot for one in stored}
+    taken = {feature.slot for feature in stored}
     taken |= {section.slot for section in sections if isinstance(section, FidFeatureSection)}
     free = (slot for slot in count(1) if slot not in taken)
     for place in order:

@@ -18,8 +18,8 @@ INTERCEPT = "_intercept"
 
 def intercept_for(entries: Sequence[Mapping[str, Any]]) -> dict[str, Any] | None:
     """Return the `features` entry of a constant ID, or None if the entries have IDs or no numeric column."""
-    numbers = [one for one in entries if one["kind"] == "numeric"]
-    if not numbers or any(one["kind"] not in ("numeric", "vector", "text") for one in entries):
+    numbers = [entry for entry in entries if entry["kind"] == "numeric"]
+    if not numbers or any(entry["kind"] not in ("numeric", "vector", "text") for entry in entries):
         return None
     column = numbers[0].get("column") or numbers[0]["name"]
     # Every value is above the only boundary.

@@ -23,9 +23,9 @@ if TYPE_CHECKING:
 
 def legacy_recipe(stored: ModelDescription, job: LoadedJob) -> ModelRecipe:
     """Return the recipe that a checkpoint was trained with. Only the job knows the slate column."""
-    statistics = [one for one in stored.features or () if one.kind == Statistic.kind]
-    ids = [dict(one.settings).get("ids", "").split(", ") for one in statistics]
-    suffixes = {one.name.rpartition(" ")[2] for one in statistics}
+    statistics = [feature for feature in stored.features or () if feature.kind == Statistic.kind]
+    ids = [dict(feature.settings).get("ids", "").split(", ") for feature in statistics]
+    suffixes = {feature.name.rpartition(" ")[2] for feature in statistics}
     found = StatisticsSet(len(ids), _roles(ids, suffixes), is_reduced="age" not in suffixes)
     return ModelRecipe(
         LEGACY_VERSION,
@@ -38,11 +38,11 @@ def legacy_recipe(stored: ModelDescription, job: LoadedJob) -> ModelRecipe:
 
 def _roles(ids: list[list[str]], suffixes: set[str]) -> SlateRoles:
     """Infer the roles of features from the IDs by which each statistic is counted."""
-    singles = tuple(dict.fromkeys(one[0] for one in ids if len(one) == 1 and one[0]))
-    if pairs := [one for one in ids if len(one) > 1]:
-        shared, items = (tuple(dict.fromkeys(one[at] for one in pairs)) for at in (0, 1))
+    singles = tuple(dict.fromkeys(names[0] for names in ids if len(names) == 1 and names[0]))
+    if pairs := [names for names in ids if len(names) > 1]:
+        shared, items = (tuple(dict.fromkeys(pair[at] for pair in pairs)) for at in (0, 1))
         # The user is the only shared feature that is also counted on its own.
-        return SlateRoles(items, shared, next((one for one in singles if one in shared), None))
+        return SlateRoles(items, shared, next((name for name in singles if name in shared), None))
     # In slates, items have ranks. A feature without ranks is the user.
     if "size" in suffixes and "rank" not in suffixes:
         return SlateRoles((), singles, next(iter(singles), None))

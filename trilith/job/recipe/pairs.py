@@ -51,21 +51,21 @@ def with_pairs(
     if not members:
         errors.reject(("pairs",), "no feature has one ID or number per example; leave pairs out")
     if section.of is None:
-        crosses = {one.name for one in features.with_fids if one.members}
+        crosses = {feature.name for feature in features.with_fids if feature.members}
         names = [name for name in members if name not in crosses]
-        every = ((one, last) for at, last in enumerate(names) for one in names[:at])
+        every = ((first, last) for at, last in enumerate(names) for first in names[:at])
         pairs: Sequence[Sequence[str]] = list(islice(every, MOST_PAIRS))
         reason = "the first pairs of features; `trilith init` selects by gain"
         reason = reason if next(every, None) else "all pairs of features"
     else:
         pairs, reason = section.of, "the job lists them"
         _check_pairs(pairs, members, errors)
-    pairs = list(dict.fromkeys(tuple(sorted(one)) for one in pairs))
+    pairs = list(dict.fromkeys(tuple(sorted(pair)) for pair in pairs))
     singles = sorted(members, key=lambda name: all(name not in pair for pair in pairs))
     counted: list[tuple[Member, ...]] = [
         (_alone(members[name]),) for name in singles[:_MOST_SINGLES]
     ]
-    counted += [(members[one], members[other]) for one, other in pairs]
+    counted += [(members[first], members[other]) for first, other in pairs]
     shares = LabelShares(loss) if isinstance(loss, NumericLoss) else None
     if shares:
         bucketed = [*((name,) for name in singles[:_MOST_SINGLES]), *pairs]
@@ -94,16 +94,18 @@ def _members(
     """Return the features that can be counted, by name. Those with `in_requests` differ in serving."""
     layout = features.layout
     found: dict[str, Member] = {f.name: Ids(f.name, f.slot) for f in layout.fields if not f.pooling}
-    numbers = {one.name: one for one in features.dense if isinstance(one, Numeric)}
+    numbers = {feature.name: feature for feature in features.dense if isinstance(feature, Numeric)}
     for name in sorted(boundaries.keys() - numbers.keys()):
         problem = f"{name} is not a numeric feature{did_you_mean(name, numbers)}; remove this entry"
         errors.reject(("pairs", "boundaries", name), problem)
-    for name, one in numbers.items():
+    for name, feature in numbers.items():
         with np.errstate(all="ignore"):
-            edges = one.input_of(np.unique(np.array(boundaries.get(name, ()), np.float64)))
+            edges = feature.input_of(np.unique(np.array(boundaries.get(name, ()), np.float64)))
         bits = 0 if len(edges) else _COARSE
         found[name] = Buckets(name, layout.spans[name].start, bits, tuple(edges.tolist()))
-    return {name: one for name, one in found.items() if name not in (*features.held, INTERCEPT)}
+    return {
+        name: member for name, member in found.items() if name not in (*features.held, INTERCEPT)
+    }
 
 
 def _alone(member: Member) -> Member:

@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from trilith.model.model import Model
     from trilith.ps.shard.spec import ShardSpec
 
-_CONTEXT_KINDS = tuple(one.kind for one in (Categorical, Bucketised, HourOfDay, DayOfWeek))
+_CONTEXT_KINDS = tuple(cls.kind for cls in (Categorical, Bucketised, HourOfDay, DayOfWeek))
 
 
 def check_recommender(job: LoadedJob, errors: ErrorLocations) -> None:
@@ -35,9 +35,9 @@ def check_recommender(job: LoadedJob, errors: ErrorLocations) -> None:
         errors.reject(("model", "weights"), "no event would count; give a type a weight above 0")
     if settings.serve.recommend is not None and settings.serve.recommend.item != model.item:
         errors.reject(("serve", "recommend", "item"), f"it must equal model.item, {model.item}")
-    for name, one in () if settings.join is None else settings.join.labels.items():
+    for name, label in () if settings.join is None else settings.join.labels.items():
         is_own = settings.label is not None and settings.label.column == name
-        if is_own and one.value not in ("occurred", "ignored"):
+        if is_own and label.value not in ("occurred", "ignored"):
             problem = "a recommender predicts whether an action occurs; leave value out"
             errors.reject(("join", "labels", name, "value"), problem)
     _check_features(job, model, errors)
@@ -65,12 +65,12 @@ def selection_rules(job: LoadedJob, errors: ErrorLocations) -> SelectionRules | 
     if section is None or rules is None:
         return None
     users = [
-        one.name
-        for one in job.settings.features
-        if one.kind == "categorical"
-        and one.name != section.item
-        and getattr(one, "attribute_of", None) is None
-        and getattr(one, "in_requests", None) is None
+        feature.name
+        for feature in job.settings.features
+        if feature.kind == "categorical"
+        and feature.name != section.item
+        and getattr(feature, "attribute_of", None) is None
+        and getattr(feature, "in_requests", None) is None
     ]
     if rules.user is None and len(users) < 2:
         return replace(rules, user=next(iter(users), None))
@@ -93,7 +93,10 @@ def impression_reader(features: FeatureSpec, model: Model) -> ImpressionReader |
 
 def event_weights(job: LoadedJob, model: RecommenderModel) -> EventWeights:
     """Return what a recommender reads in place of a label."""
-    columns = {one.name: getattr(one, "column", None) or one.name for one in job.settings.features}
+    columns = {
+        feature.name: getattr(feature, "column", None) or feature.name
+        for feature in job.settings.features
+    }
     user, item = (columns.get(name, name) for name in (model.user, model.item))
     weights = tuple((model.weights or {}).items())
     guest = columns.get(model.guest or "")
@@ -114,8 +117,8 @@ def feed_events(job: LoadedJob) -> EventWeights | None:
 
 def with_item_attributes(features: FeatureSpec) -> FeatureLayout:
     """Return the layout of the features, with the attributes and selection rules of the recommended items."""
-    own = (one for one in features.features if one.attribute_of)
-    attributes = tuple(one for one in own if one.attribute_of == features.recommended)
+    own = (feature for feature in features.features if feature.attribute_of)
+    attributes = tuple(feature for feature in own if feature.attribute_of == features.recommended)
     if not (attributes or features.selection):
         return features.layout
     return replace(features.layout, attributes=attributes, selection=features.selection)
@@ -126,7 +129,7 @@ def with_recommender_tables(
 ) -> tuple[ShardSpec, ...]:
     """Add the state tables of a recommender and of the selection rules to the shard specs."""
     embeddings = (table for table in shards[0].tables if not table.is_state)
-    ttl_s = {one.slot: one.ttl_s for table in embeddings for one in table.slots}
+    ttl_s = {policy.slot: policy.ttl_s for table in embeddings for policy in table.slots}
     own, exposure = [], Exposure.of(features)
     if isinstance(model, Recommending):
         own, exposure = model.retrieval.state.tables(ttl_s), model.retrieval.exposure
@@ -137,9 +140,9 @@ def with_recommender_tables(
 def _check_features(job: LoadedJob, model: RecommenderModel, errors: ErrorLocations) -> None:
     features = job.settings.features
     plain = [
-        one.name
-        for one in features
-        if one.kind == "categorical" and getattr(one, "attribute_of", None) is None
+        feature.name
+        for feature in features
+        if feature.kind == "categorical" and getattr(feature, "attribute_of", None) is None
     ]
     ids = {"user": model.user, "item": model.item} | ({"guest": model.guest} if model.guest else {})
     for key, name in ids.items():
@@ -153,21 +156,21 @@ def _check_features(job: LoadedJob, model: RecommenderModel, errors: ErrorLocati
         errors.reject(("model", "item"), "user and item must be different features")
     if model.guest in (model.user, model.item):
         errors.reject(("model", "guest"), "guest must be a different feature than user and item")
-    for place, one in enumerate(features):
-        is_id = one.name in ids.values()
-        owner = getattr(one, "attribute_of", None)
+    for place, feature in enumerate(features):
+        is_id = feature.name in ids.values()
+        owner = getattr(feature, "attribute_of", None)
         if not is_id and owner != model.item and not is_feed(job):
             errors.reject(
                 ("features", place),
                 f"a recommender uses only {', '.join(ids.values())} and the item's attributes; set "
-                f"attribute_of: {model.item}, add a label to use it as context, or leave {one.name} out",
+                f"attribute_of: {model.item}, add a label to use it as context, or leave {feature.name} out",
             )
-        if not is_id and owner != model.item and (owner or one.kind not in _CONTEXT_KINDS):
+        if not is_id and owner != model.item and (owner or feature.kind not in _CONTEXT_KINDS):
             errors.reject(
                 ("features", place),
-                f"{one.name} is no attribute of {model.item}, so requests must bring it as context; leave "
+                f"{feature.name} is no attribute of {model.item}, so requests must bring it as context; leave "
                 f"attribute_of out, and use one of the kinds {', '.join(_CONTEXT_KINDS)}",
             )
-        if one.name != model.item and getattr(one, "admission", None) is not None:
+        if feature.name != model.item and getattr(feature, "admission", None) is not None:
             reason = "in a recommender, admission applies only to items"
             errors.reject(("features", place, "admission"), f"{reason}; use ttl to limit the state")

@@ -74,8 +74,13 @@ def shard_specs(
         for name in features.tables
     )
     named = {feature.slot for feature in named_features(job, features)}
-    items = {one.slot for one in features.with_fids if one.name == features.recommended}
-    ttl_s = {one.slot: one.ttl_s for table in tables for one in table.slots if one.slot in items}
+    items = {feature.slot for feature in features.with_fids if feature.name == features.recommended}
+    ttl_s = {
+        policy.slot: policy.ttl_s
+        for table in tables
+        for policy in table.slots
+        if policy.slot in items
+    }
     kept = name_tables({slot: ttl_s.get(slot) for slot in named}) if named else ()
     with errors.located_at("dense"):
         dense = [
@@ -169,9 +174,9 @@ def _with_reserved(table: TableSpec, learned: TrainedModel | None, reserved: Fea
     stored = learned.description.tables.get(table.name)
     settings = {} if stored is None else stored.slots
     more = {
-        one.slot: SlotPolicy(one.slot, ttl_in(settings.get(one.slot, "")))
-        for one in reserved
-        if one.table == table.name and one.slot is not None and one.slot not in known
+        feature.slot: SlotPolicy(feature.slot, ttl_in(settings.get(feature.slot, "")))
+        for feature in reserved
+        if feature.table == table.name and feature.slot is not None and feature.slot not in known
     }
     return replace(table, slots=(*table.slots, *more.values()))
 

@@ -32,9 +32,9 @@ def shown_feature(
     if (page is None and job.settings.explode is None) or not has_clock(job):
         return None
     known = [
-        one
-        for one in features.with_fids
-        if one.columns and (one.pooling is None or not one.has_many)
+        feature
+        for feature in features.with_fids
+        if feature.columns and (feature.pooling is None or not feature.has_many)
     ]
     roles = _observed_roles(job, features, known, page, sample)
     return None if roles is None else next(iter(roles.items), None)
@@ -72,12 +72,16 @@ def _observed_roles(
     explode = job.settings.explode
     if explode is not None:
         made = {*explode.lists}
-        items = [one.name for one in known if not made.isdisjoint(_columns(one, features))]
-        shared = [one.name for one in known if one.name not in items]
+        items = [
+            feature.name for feature in known if not made.isdisjoint(_columns(feature, features))
+        ]
+        shared = [feature.name for feature in known if feature.name not in items]
         return SlateRoles(tuple(items), tuple(shared), next(iter(shared), None))
-    wanted = [one for one in known if one.columns]
+    wanted = [feature for feature in known if feature.columns]
     assert page is not None  # noqa: S101  # slates come from lists or from a column
-    columns = tuple(dict.fromkeys([*(name for one in wanted for name in one.columns), page]))
+    columns = tuple(
+        dict.fromkeys([*(name for feature in wanted for name in feature.columns), page])
+    )
     records = None if sample is None else sample.first_records(columns)
     if records is None or records.num_rows < 2:
         return _configured_roles(job, known)
@@ -88,12 +92,14 @@ def _observed_roles(
     is_same = groups[1:] == groups[:-1]
     same = int(np.count_nonzero(is_same))
     shown, shared_ids = dict[str, int](), dict[str, int]()
-    for one in wanted:
+    for feature in wanted:
         ids = column_fids(
-            np.uint64(0), identifiers(records.column(one.columns[0]))[0], features.missing
+            np.uint64(0), identifiers(records.column(feature.columns[0]))[0], features.missing
         )[order]
         differ = np.count_nonzero(is_same & (ids[1:] != ids[:-1])) > _DIFFER * same
-        (shown if differ else shared_ids)[one.name] = len(np.unique(ids[ids != MISSING_IDENTITY]))
+        (shown if differ else shared_ids)[feature.name] = len(
+            np.unique(ids[ids != MISSING_IDENTITY])
+        )
     # Slates with one candidate do not show which features vary.
     if not shown and (configured := _configured_roles(job, known)):
         return configured
@@ -106,15 +112,17 @@ def _configured_roles(job: LoadedJob, known: Sequence[FidFeature]) -> SlateRoles
     """Identify the item features from serve.impressions.item, if the stream does not show them yet."""
     impressions = job.settings.serve.impressions
     item = None if impressions is None else impressions.item
-    items = tuple(one.name for one in known if item in one.columns)
+    items = tuple(feature.name for feature in known if item in feature.columns)
     return _with_items(items, known) if items else None
 
 
 def _with_items(items: tuple[str, ...], known: Iterable[FidFeature]) -> SlateRoles:
-    shared = tuple(one.name for one in known if one.columns and one.name not in items)
+    shared = tuple(
+        feature.name for feature in known if feature.columns and feature.name not in items
+    )
     return SlateRoles(items, shared, next(iter(shared), None))
 
 
 def _columns(feature: FidFeature, features: FeatureSpec) -> set[str]:
-    members = (one for one in features.with_fids if one.name in feature.members)
-    return {*feature.columns, *(name for one in members for name in one.columns)}
+    members = (member for member in features.with_fids if member.name in feature.members)
+    return {*feature.columns, *(name for member in members for name in member.columns)}

@@ -87,7 +87,7 @@ def _ranks_candidates(job: LoadedJob) -> bool:
     if settings.bandit or settings.serve.recommend or (logged and logged.top):
         return True
     item = ITEM if logged is None else logged.item
-    return any({item, POSITION} & {*one.feature().columns} for one in settings.features)
+    return any({item, POSITION} & {*section.feature().columns} for section in settings.features)
 
 
 def _is_declared(slates: Decision[Slates | None]) -> bool:

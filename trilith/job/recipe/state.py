@@ -29,8 +29,10 @@ if TYPE_CHECKING:
 
 def with_enrichers(job: LoadedJob, features: FeatureSpec) -> FeatureSpec:
     """Add the components (enrichers) that compute stateful features, such as histories."""
-    expires = any(getattr(one, "ttl", None) for one in job.settings.features)
-    enrichers = [one for make in ENRICHERS if (one := make(features, expires=expires)).features]
+    expires = any(getattr(feature, "ttl", None) for feature in job.settings.features)
+    enrichers = [
+        enricher for make in ENRICHERS if (enricher := make(features, expires=expires)).features
+    ]
     if not enrichers:
         return features
     is_tallied = tallied_columns(job) is not None
@@ -54,21 +56,24 @@ def with_state_tables(
         names = learned.description.state_tables.difference(learned.reset)
         names.difference_update(name_tables_in(names))
         stored = {name: migrated(name, learned.description.tables[name]) for name in sorted(names)}
-    slots = {one.name: one.slot for one in features.with_fids}
+    slots = {feature.name: feature.slot for feature in features.with_fids}
     tables = [*shards[0].tables, *([] if unique is None else [unique.table_spec()])]
     if features.statistics is not None:
         tables.append(features.statistics.table_spec(slots))
     # If several tables have a slot, the TTL of the last one applies.
     ttl_s = {policy.slot: policy.ttl_s for table in tables for policy in table.slots}
     stateful: list[Enricher | RetrievalLog] = [*features.enrichers, *retrieval_logs(features)]
-    for one in stateful:
-        if isinstance(one, PairCounts):
-            tables.append(one.table_spec(ttl_s, len(shards)))
-        elif one is not features.statistics:
-            width, own = one.width, {slots[name]: ttl_s[slots[name]] for name in one.key_features}
-            if (before := stored.get(one.table)) is not None:
+    for enricher in stateful:
+        if isinstance(enricher, PairCounts):
+            tables.append(enricher.table_spec(ttl_s, len(shards)))
+        elif enricher is not features.statistics:
+            width, own = (
+                enricher.width,
+                {slots[name]: ttl_s[slots[name]] for name in enricher.key_features},
+            )
+            if (before := stored.get(enricher.table)) is not None:
                 width, own = max(width, before.width), {**dict.fromkeys(before.slots, 1), **own}
-            tables.append(state_table(one.table, width, one.rule, own))
+            tables.append(state_table(enricher.table, width, enricher.rule, own))
     for name, before in stored.items():
         if all(table.name != name for table in tables):
             unused = Overwrite(before.optimizer), dict.fromkeys(before.slots, 1)
@@ -86,7 +91,7 @@ def tallied_columns(job: LoadedJob) -> frozenset[str] | None:
     if settings.join is None or settings.serve.impressions is None:
         return None
     if settings.statistics is None:
-        if not (has_rules or any(one.feature().is_remembered for one in settings.features)):
+        if not (has_rules or any(section.feature().is_remembered for section in settings.features)):
             return None
     elif settings.statistics != "auto" and settings.statistics.mean:
         return None

@@ -43,7 +43,11 @@ def with_statistics(
     if wanted is None:
         return features, Decision(None)
     section = StatisticsSection() if wanted == "auto" else wanted
-    known = {one.name: one for one in features.with_fids if one.pooling is None or not one.has_many}
+    known = {
+        feature.name: feature
+        for feature in features.with_fids
+        if feature.pooling is None or not feature.has_many
+    }
     _check_names(section.of or (), known, (*_PATH, "of"), errors)
     heads = [head.name for head in heads_of(job)]
     labels = tuple(heads or label.columns[:1])
@@ -61,8 +65,11 @@ def with_statistics(
         counted, inputs = _listed(section.of, labels, windows_s, has_slates=has_slates)
     else:
         # A bandit's crosses, and fixed features such as the position, are neither items nor users.
-        skipped = {*features.held, *(one.name for one in job.settings.features if one.is_added)}
-        known = {name: one for name, one in known.items() if name not in skipped}
+        skipped = {
+            *features.held,
+            *(feature.name for feature in job.settings.features if feature.is_added),
+        }
+        known = {name: feature for name, feature in known.items() if name not in skipped}
         if isinstance(job.settings.slates, SlatesSection):
             _check_names(job.settings.slates.items, known, ("slates", "items"), errors)
         roles = roles_of(given, features, known, slates)
@@ -80,11 +87,13 @@ def with_statistics(
                 inputs = tuple(_reduced(counted, labels, windows_s))
             inputs = (*inputs, *_sizes(has_slates=has_slates))
     inputs = tuple(
-        one for one in inputs if one.context == "size" or (one.outcome or VIEW) in measured
+        statistic
+        for statistic in inputs
+        if statistic.context == "size" or (statistic.outcome or VIEW) in measured
     )
     inputs = (*inputs, *_means(section.mean, inputs, windows_s))
-    used = {one.of for one in inputs}
-    counted = tuple(one for one in counted if one in used)
+    used = {statistic.of for statistic in inputs}
+    counted = tuple(key for key in counted if key in used)
     statistics = Statistics(counted, inputs, labels, windows_s, section.mean)
     with errors.located_at(*_PATH):
         _ = statistics.rule
@@ -131,9 +140,9 @@ def _means(
 ) -> Iterator[Statistic]:
     """Yield the running-mean features of `columns` for each single ID feature that has statistics."""
     contexts: dict[CounterKey, dict[Context, None]] = {}
-    for one in inputs:
-        if len(one.of.of) == 1:
-            contexts.setdefault(one.of, {})[one.context] = None
+    for statistic in inputs:
+        if len(statistic.of.of) == 1:
+            contexts.setdefault(statistic.of, {})[statistic.context] = None
     for of, seen in contexts.items():
         yield from _inputs(of, "mean", columns, windows_s, tuple(seen))
 
@@ -180,7 +189,7 @@ def _listed(
 ) -> tuple[tuple[CounterKey, ...], tuple[Statistic, ...]]:
     contexts = _IN_SLATES if has_slates else ("",)
     counted = tuple(CounterKey((name,)) for name in names)
-    inputs = [one for of in counted for one in _whole(of, labels, windows_s, contexts)]
+    inputs = [statistic for of in counted for statistic in _whole(of, labels, windows_s, contexts)]
     return counted, (*inputs, *_sizes(has_slates=has_slates))
 
 
@@ -225,6 +234,6 @@ def _in_slates(
             found += _inputs(after, "count", labels[:1], longest, _IN_SLATES)
             found += _inputs(after, "rate", labels[:1], longest, _IN_SLATES)
             found += _inputs(after, "count", (VIEW,), longest)
-    counted = tuple(dict.fromkeys(one.of for one in found))
+    counted = tuple(dict.fromkeys(statistic.of for statistic in found))
     # With few windows, some inputs are duplicates.
     return counted, (*dict.fromkeys(found), *_sizes(has_slates=True))

@@ -58,7 +58,7 @@ def training_mode(
 ) -> TrainingMode:
     """Return the mode of a run on these shards. `is_local` means that the job runs in one process."""
     job, settings, tables = given.job, given.job.settings, shards[0].tables
-    grain = _grain(given, [one.optimizer for one in tables if one.name in features.tables])
+    grain = _grain(given, [table.optimizer for table in tables if table.name in features.tables])
     per_example = trains_per_example(grain.value, len(shards), is_local=is_local)
     updates = Decision("per example" if per_example else "per batch", grain.reason, grain.key)
     growth, first = None, batch_size_of(job, recipe)
@@ -155,9 +155,11 @@ def _ignores_batches(
         settings.serve.recommend,
     )
     return (
-        all(one is None for one in per_batch)
+        all(setting is None for setting in per_batch)
         and not (features.layout.dense_width or features.is_live or features.slate_columns)
         # Expiry, eviction and admission use the batch's event time or its random seed.
         and not any(table.expires or table.on_full == "evict" for table in tables)
-        and all(isinstance(one.admission, AdmitAll) for table in tables for one in table.slots)
+        and all(
+            isinstance(policy.admission, AdmitAll) for table in tables for policy in table.slots
+        )
     )

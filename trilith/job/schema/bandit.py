@@ -47,11 +47,14 @@ def with_bandit(settings: JobSettings, bandit: BanditSection, document: Document
     _check_features(settings.features, bandit, errors)
     roles = _roles(settings.features, bandit)
     added = list(_added(settings.features, roles))
-    roles |= {one.name: "head" if one.table == HEADS else "cross" for one in added}
+    roles |= {feature.name: "head" if feature.table == HEADS else "cross" for feature in added}
     model = replace(
         bandit,
         roles=roles,
-        columns={one.name: getattr(one, "column", None) or one.name for one in settings.features},
+        columns={
+            feature.name: getattr(feature, "column", None) or feature.name
+            for feature in settings.features
+        },
         has_fake_negatives=getattr(settings.label, "loss", None) == FakeNegativeWeighted.name,
     )
     logged = settings.serve.impressions
@@ -71,30 +74,34 @@ def with_bandit(settings: JobSettings, bandit: BanditSection, document: Document
 
 
 def _roles(features: Sequence[FeatureSection], bandit: BanditSection) -> dict[str, Role]:
-    stored = (one.name for one in features if getattr(one, "attribute_of", None) == bandit.item)
+    stored = (
+        feature.name
+        for feature in features
+        if getattr(feature, "attribute_of", None) == bandit.item
+    )
     of_item = {bandit.item, *bandit.attributes, *stored}
 
-    def role(one: Any) -> Role:
-        if one.kind == Cross.kind:
-            return "offset" if of_item.isdisjoint(one.of) else "cross"
-        if one.name in of_item:
-            return "item" if one.name == bandit.item else "attribute"
-        if getattr(one, "in_requests", None) is not None:
+    def role(feature: Any) -> Role:
+        if feature.kind == Cross.kind:
+            return "offset" if of_item.isdisjoint(feature.of) else "cross"
+        if feature.name in of_item:
+            return "item" if feature.name == bandit.item else "attribute"
+        if getattr(feature, "in_requests", None) is not None:
             return "offset"
-        return "history" if one.kind == "history" else "context"
+        return "history" if feature.kind == "history" else "context"
 
-    return {one.name: role(one) for one in features}
+    return {feature.name: role(feature) for feature in features}
 
 
 def _added(features: Sequence[FeatureSection], roles: Mapping[str, Role]) -> Iterator[_Added]:
     """Yield a head for the item and for each categorical attribute, and their crosses with the context."""
     if not {"context", "history"} & {*roles.values()}:
         return
-    ids = [one for one in features if isinstance(one, FidFeatureSection)]
-    given = [{*getattr(one, "of", ())} for one in ids]
-    for own in (one for one in ids if roles[one.name] in ("item", "attribute")):
+    ids = [feature for feature in features if isinstance(feature, FidFeatureSection)]
+    given = [{*getattr(feature, "of", ())} for feature in ids]
+    for own in (feature for feature in ids if roles[feature.name] in ("item", "attribute")):
         yield _combined(f"{own.name} head", Head.kind, HEADS, own)
-        for other in (one for one in ids if roles[one.name] == "context"):
+        for other in (feature for feature in ids if roles[feature.name] == "context"):
             # Two multi-valued features are not crossed. They interact only through the heads.
             are_lists = own.kind == other.kind == "multi_valued"
             if not are_lists and {own.name, other.name} not in given:
@@ -107,25 +114,29 @@ def _combined(name: str, kind: str, table: str, *members: FidFeatureSection) -> 
         name=name,
         kind=kind,
         table=table,
-        of=tuple(one.name for one in members),
-        pooling="mean" if any(getattr(one, "pooling", "") == "mean" for one in members) else "sum",
-        ttl=min((one.ttl for one in members if one.ttl is not None), default=None),
-        admission=next((one.admission for one in members if one.admission is not None), None),
+        of=tuple(member.name for member in members),
+        pooling="mean"
+        if any(getattr(member, "pooling", "") == "mean" for member in members)
+        else "sum",
+        ttl=min((member.ttl for member in members if member.ttl is not None), default=None),
+        admission=next(
+            (member.admission for member in members if member.admission is not None), None
+        ),
     )
 
 
 def _check_features(
     features: Sequence[FeatureSection], bandit: BanditSection, errors: ErrorLocations
 ) -> None:
-    sent = [one for one in features if getattr(one, "in_requests", "") is None]
-    allowed = [one.name for one in sent if one.kind == "categorical"]
+    sent = [feature for feature in features if getattr(feature, "in_requests", "") is None]
+    allowed = [feature.name for feature in sent if feature.kind == "categorical"]
     if bandit.item not in allowed:
         errors.reject(
             ("bandit", "item"),
             f"found {bandit.item}, which is not a categorical feature that requests "
             f"carry{did_you_mean(bandit.item, allowed)}; allowed: {', '.join(allowed) or 'none'}",
         )
-    allowed = [one.name for one in sent if one.name != bandit.item]
+    allowed = [feature.name for feature in sent if feature.name != bandit.item]
     for at, name in enumerate(bandit.attributes):
         if name not in allowed:
             errors.reject(

@@ -18,18 +18,20 @@ if TYPE_CHECKING:
 def number_columns(job: LoadedJob) -> frozenset[str]:
     """Return the columns that are parsed as numbers for features, labels, weights or computed columns."""
     settings = job.settings
-    features = [one.feature() for one in settings.features]
-    numbers = [column for one in features if one.reads == "number" for column in one.columns]
+    features = [section.feature() for section in settings.features]
+    numbers = [
+        column for feature in features if feature.reads == "number" for column in feature.columns
+    ]
     labels = [
-        one.column
-        for one in (*([settings.label] if settings.label else []), *(settings.labels or ()))
-        if one.loss != "logistic" or (one.positive_if or "").lstrip().startswith(("<", ">"))
+        label.column
+        for label in (*([settings.label] if settings.label else []), *(settings.labels or ()))
+        if label.loss != "logistic" or (label.positive_if or "").lstrip().startswith(("<", ">"))
     ]
     weights = [settings.weight.column] if settings.weight else []
     computed = [
         name
-        for one in (settings.computed or {}).values()
-        for name, kind in one.of.items()
+        for column in (settings.computed or {}).values()
+        for name, kind in column.of.items()
         if kind == "number"
     ]
     return frozenset([*numbers, *labels, *weights, *computed])
@@ -39,10 +41,16 @@ def named_columns(job: LoadedJob) -> frozenset[str]:
     """Return the columns used by features, labels, weights, event time and computed columns."""
     settings = job.settings
     # A time feature often has the name of a column.
-    features = [name for one in settings.features for name in one.feature().columns or (one.name,)]
+    features = [
+        name
+        for section in settings.features
+        for name in section.feature().columns or (section.name,)
+    ]
     others = (settings.label, *(settings.labels or ()), settings.weight, settings.event_time)
-    named = [one.column for one in others if one is not None and one.column is not None]
-    computed = [name for one in (settings.computed or {}).values() for name in one.of]
+    named = [
+        section.column for section in others if section is not None and section.column is not None
+    ]
+    computed = [name for column in (settings.computed or {}).values() for name in column.of]
     return frozenset([*features, *named, *computed])
 
 
@@ -54,9 +62,9 @@ def logged_position(job: LoadedJob) -> dict[str, float | str]:
 
     return {
         column: value
-        for one in job.settings.features
-        if (value := getattr(one, "in_requests", None)) is not None
-        and (column := getattr(one, "column", None) or one.name) == POSITION
+        for feature in job.settings.features
+        if (value := getattr(feature, "in_requests", None)) is not None
+        and (column := getattr(feature, "column", None) or feature.name) == POSITION
     }
 
 
@@ -70,8 +78,8 @@ def reject_absent(
         key = ("label", "column")
     elif settings.label is not None and settings.label.known_at == column:
         key = ("label", "known_at")
-    elif settings.labels is not None and column in [one.column for one in settings.labels]:
-        key = ("labels", [one.column for one in settings.labels].index(column), "column")
+    elif settings.labels is not None and column in [label.column for label in settings.labels]:
+        key = ("labels", [label.column for label in settings.labels].index(column), "column")
     elif settings.weight is not None and settings.weight.column == column:
         key = ("weight", "column")
     elif settings.event_time is not None and settings.event_time.column == column:

@@ -58,7 +58,7 @@ def _matches(term: str, job: Document, uses: Sequence[str]) -> list[KeyPath]:
         first, others = term.split(" and ", 1)
         return _matches(first, job, uses) if _matches(others, job, uses) else []
     if ", " in term:
-        return [path for one in term.split(", ") for path in _matches(one, job, uses)]
+        return [path for part in term.split(", ") for path in _matches(part, job, uses)]
     if term in USES:
         return [()] if term in uses else []
     if (absent := term.removeprefix("no ")) != term:
@@ -86,6 +86,6 @@ def _values(value: Any, keys: Sequence[str], path: KeyPath = ()) -> Iterator[tup
             yield path, value
     elif isinstance(value, dict | list):
         names, is_negated = keys[0].lstrip("!").split("|"), keys[0].startswith(("!", "*"))
-        for key, one in value.items() if isinstance(value, dict) else enumerate(value):
+        for key, item in value.items() if isinstance(value, dict) else enumerate(value):
             if (key in names) != is_negated:
-                yield from _values(one, keys[1:], (*path, key))
+                yield from _values(item, keys[1:], (*path, key))

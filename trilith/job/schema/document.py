@@ -174,10 +174,10 @@ class Document:
             return HIDDEN
         if isinstance(value, dict):
             return {
-                redacted_value(str(name)): self.shown(each, name) for name, each in value.items()
+                redacted_value(str(name)): self.shown(item, name) for name, item in value.items()
             }
         if isinstance(value, list | tuple):
-            return [self.shown(each) for each in value]
+            return [self.shown(item) for item in value]
         if str(value) in self.written:
             return self.written[str(value)]
         return redacted_value(value) if isinstance(value, str) else value

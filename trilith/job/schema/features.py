@@ -72,7 +72,7 @@ class FeatureSection(PydanticSection):
         """Build the feature from this section. Set `is_unscaled` if the model was trained on raw values."""
         made = KINDS[self.kind]
         given = {
-            one: getattr(self, one) for one in _settings(made) if one in type(self).model_fields
+            name: getattr(self, name) for name in _settings(made) if name in type(self).model_fields
         }
         if "column" in given:
             given["column"] = given["column"] or self.name
@@ -134,7 +134,7 @@ class ComputedSection:
 
 def _settings(feature: type[Feature]) -> dict[str, Any]:
     made: Any = feature
-    return {one.name: one for one in fields(made)}
+    return {field.name: field for field in fields(made)}
 
 
 def section_of(feature: type[Feature]) -> type[FeatureSection]:

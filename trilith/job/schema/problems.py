@@ -37,12 +37,12 @@ def problems_of(
     features is reported once.
     """
     errors = error.errors()
-    paths = [_path_in(document, each["loc"], keep_last=False) for each in errors]
+    paths = [_path_in(document, detail["loc"], keep_last=False) for detail in errors]
     found: dict[tuple[object, ...], JobFileProblem] = {}
-    for each, path in zip(errors, paths, strict=True):
-        if each["type"] in _OF_WHOLE and any(_is_within(path, other) for other in paths):
+    for detail, path in zip(errors, paths, strict=True):
+        if detail["type"] in _OF_WHOLE and any(_is_within(path, other) for other in paths):
             continue
-        problem = _problem_of(document, each, _Schema(schema))
+        problem = _problem_of(document, detail, _Schema(schema))
         identity = (problem.line, problem.key.rpartition(".")[2], problem.message)
         found.setdefault(identity, problem)
     return sorted(found.values(), key=lambda problem: problem.line or 0)
@@ -178,7 +178,9 @@ class _Schema:
                 return f"a mapping with {key}: {' | '.join(option['discriminator']['mapping'])}"
             if "description" in option:
                 meaning = _first_sentence(option["description"])
-                example = [f"{path[-1]}: {written(one)}" for one in option.get("examples", ())[:1]]
+                example = [
+                    f"{path[-1]}: {written(example)}" for example in option.get("examples", ())[:1]
+                ]
                 return ". For instance ".join([meaning, *example])
         kinds = [option["type"] for option in self._options(schema) if "type" in option]
         return f"give it as {' or '.join(kinds)}" if kinds else ""

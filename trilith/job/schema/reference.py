@@ -76,35 +76,37 @@ class _Walk:
     def visit(self, place: str, schema: Mapping[str, Any], description: str) -> None:
         """Document the section at a path, and then its nested sections."""
         options = self._sections(schema)
-        tag = next((key for key, one in options[0]["properties"].items() if "const" in one), None)
+        tag = next(
+            (key for key, member in options[0]["properties"].items() if "const" in member), None
+        )
         if tag is None:
             description = options[0].get("description", description)
         part = ReferenceSection(
             place,
             description,
             tag,
-            {} if tag is None else {_kind(one, tag): _summary(one) for one in options},
+            {} if tag is None else {_kind(option, tag): _summary(option) for option in options},
             {},
         )
         self.parts.append(part)
         kinds_of: dict[ReferenceKey, list[str]] = {}
         within: dict[str, tuple[Mapping[str, Any], str]] = {}
         for option in options:
-            for name, one in option["properties"].items():
+            for name, member in option["properties"].items():
                 if name == tag:
                     continue
-                key = self._key(place, name, one, option)
+                key = self._key(place, name, member, option)
                 kinds_of.setdefault(key, []).extend([] if tag is None else [_kind(option, tag)])
                 if key.keys_at is not None and key.keys_at not in {
-                    each.place for each in self.parts
+                    part.place for part in self.parts
                 }:
-                    within[key.keys_at] = (one, key.description)
+                    within[key.keys_at] = (member, key.description)
         groups: dict[tuple[str, ...], tuple[ReferenceKey, ...]] = {}
         for key, kinds in kinds_of.items():
             groups[tuple(kinds)] = (*groups.get(tuple(kinds), ()), key)
         self.parts[self.parts.index(part)] = replace(part, keys=groups)
-        for where, (one, of_key) in within.items():
-            self.visit(where, one, of_key)
+        for where, (member, of_key) in within.items():
+            self.visit(where, member, of_key)
 
     def _key(
         self, place: str, name: str, schema: Mapping[str, Any], section: Mapping[str, Any]
@@ -112,7 +114,7 @@ class _Walk:
         options = self._options(schema)
         required = name in section.get("required", ())
         # The implicit default of an optional section or list.
-        nothing: Any = [] if {one.get("type") for one in options} == {"array"} else {}
+        nothing: Any = [] if {option.get("type") for option in options} == {"array"} else {}
         return ReferenceKey(
             name,
             _either(word for option in options for word in self._words(option)),
@@ -138,12 +140,12 @@ class _Walk:
         types = {word for option in options for word in self._words(option)}
         if isinstance(value, dict):
             known: Mapping[str, Any] = next(
-                (one["properties"] for one in options if "properties" in one), {}
+                (option["properties"] for option in options if "properties" in option), {}
             )
             entries = (
-                f"{key}: {self._default(each, self._options(known[key]))}"
-                for key, each in value.items()
-                if each != known[key].get("default", each)
+                f"{key}: {self._default(item, self._options(known[key]))}"
+                for key, item in value.items()
+                if item != known[key].get("default", item)
             )
             return f"{{{', '.join(entries)}}}"
         if value is not None and "duration" in types:
@@ -185,7 +187,7 @@ class _Walk:
             return [dict(schema)]
         if several[0].get("pattern") in _PATTERNS:
             return [several[0]]
-        return [found for one in several for found in self._options(one)]
+        return [found for branch in several for found in self._options(branch)]
 
 
 def written(value: Any) -> str:

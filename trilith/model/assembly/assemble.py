@@ -197,7 +197,7 @@ class ExampleSpec:
             spec.is_live or (spec.recommended and not is_recommender)
         ):
             return None
-        computed = {one.name: one.of for one in spec.computed}
+        computed = {column.name: column.of for column in spec.computed}
         item = None if is_recommender else spec.recommended
         return UpdateRule.of(spec.given, self.label.columns, computed, spec.missing, item)
 
@@ -206,9 +206,9 @@ class ExampleSpec:
         spec, size = self.features, columns.num_rows
         columns, _ = spec.with_computed(columns)
         rows = InputRows(columns, event_ts_us, spec.missing)
-        owners = {spec.recommended, *(one.attribute_of for one in spec.features)}
+        owners = {spec.recommended, *(feature.attribute_of for feature in spec.features)}
         own = [f for f in spec.features if f.attribute_of or (f.name in owners and f.columns)]
-        own = [one for one in own if one.attribute_of in {None, *(f.name for f in own)}]
+        own = [feature for feature in own if feature.attribute_of in {None, *(f.name for f in own)}]
         described = replace(spec, features=tuple(own), enrichers=(), held={})
         for name in self.checks.keys() & described.columns:
             checked = rows.aside()
@@ -216,12 +216,14 @@ class ExampleSpec:
             rows.rejections |= {at: r for at, r in checked.rejections.items() if not r.is_missing}
         extracted = spec.extract(columns, event_ts_us)
         ids = self._clearing(extracted.columns, rows, np.ones(size, np.bool_))
-        for one in (one for one in described.with_fids if one.name in owners):
+        for feature in (feature for feature in described.with_fids if feature.name in owners):
             fids, problem = (
-                ids[one.name].fids,
+                ids[feature.name].fids,
                 "is a placeholder, whose attributes cannot be stored",
             )
-            rows.reject(is_anonymous(fids) & ~is_missing(fids), one.name, one.columns[0], problem)
+            rows.reject(
+                is_anonymous(fids) & ~is_missing(fids), feature.name, feature.columns[0], problem
+            )
         heads = len(self.label.loss.heads)
         batch = Batch(
             *(size, ids, extracted.dense, event_ts_us),
@@ -239,11 +241,13 @@ class ExampleSpec:
     ) -> Mapping[str, FidColumn]:
         """Mark the empty lists of catalog updates, which clear an attribute (model.features.attribute_lists)."""
         found = dict(columns)
-        for one in self.features.features:
-            if isinstance(one, MultiValued) and one.attribute_of and is_update.any():
-                is_cleared = is_update & (found[one.name].lengths == 0) & _are_lists(rows, one)
-                marks = np.full(rows.size, missing_fid(slot_prefix(one.name, one.slot)))
-                found[one.name] = found[one.name].replaced(is_cleared, FidColumn(marks))
+        for feature in self.features.features:
+            if isinstance(feature, MultiValued) and feature.attribute_of and is_update.any():
+                is_cleared = (
+                    is_update & (found[feature.name].lengths == 0) & _are_lists(rows, feature)
+                )
+                marks = np.full(rows.size, missing_fid(slot_prefix(feature.name, feature.slot)))
+                found[feature.name] = found[feature.name].replaced(is_cleared, FidColumn(marks))
         return found
 
 
@@ -262,7 +266,7 @@ def _without(
     if not rejections:
         return Assembled(batch, (), numbers)
     # An optional column can be the reason by its absence.
-    for name in {one.column for one in rejections.values()} - {*columns.schema.names}:
+    for name in {rejection.column for rejection in rejections.values()} - {*columns.schema.names}:
         columns = columns.append_column(name, pa.nulls(columns.num_rows))
     bad_rows = [
         BadRow(row, found.reason, shown(columns.column(found.column)[row]))

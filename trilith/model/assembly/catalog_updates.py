@@ -60,13 +60,15 @@ class UpdateRule:
         """
 
         def raw(own: Iterable[Feature]) -> frozenset[str]:
-            names = (name for one in own for name in one.columns)
-            return frozenset(one for name in names for one in computed.get(name, (name,)))
+            names = (name for feature in own for name in feature.columns)
+            return frozenset(column for name in names for column in computed.get(name, (name,)))
 
         owners = []
         for owner in features:
             ids = raw([owner])
-            attributes = raw(one for one in features if one.attribute_of == owner.name) - ids
+            attributes = (
+                raw(feature for feature in features if feature.attribute_of == owner.name) - ids
+            )
             if not ids or not (others := (raw(features) - ids - attributes)):
                 continue
             if attributes:

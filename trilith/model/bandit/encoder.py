@@ -45,7 +45,9 @@ class Encoder:
         sizes = [1, self._curved - 1, size - self._curved]
         self.edges: I64 = np.cumsum([0, *sizes])
         self.parts: I64 = np.repeat(np.arange(3), sizes)
-        self._ids = [one.name for one in layout.fields if roles[one.name] in ("context", "history")]
+        self._ids = [
+            field.name for field in layout.fields if roles[field.name] in ("context", "history")
+        ]
         numeric = [name for name in layout.spans if roles.get(name) == "context"]
         self._projection = _directions(layout, options, numeric, size)
         features = len(self._ids) + len(numeric)
@@ -54,9 +56,13 @@ class Encoder:
         self._norms = norms[self.parts].astype(np.float32)
         self._phases = (2 * np.pi * np.array(_uniform("", sizes[2]))).astype(np.float32)
         numeric = [name for name in layout.spans if features and roles.get(name) == "attribute"]
-        self.attributes = [one for name in numeric for one in layout.numbers[layout.spans[name]]]
+        self.attributes = [
+            number for name in numeric for number in layout.numbers[layout.spans[name]]
+        ]
         if len(self.attributes) <= _MOST_ATTRIBUTES:
-            chosen = [[name == one for one in self.attributes] for name in layout.numbers]
+            chosen = [
+                [name == attribute for attribute in self.attributes] for name in layout.numbers
+            ]
             shape = layout.dense_width, len(self.attributes)
             self._of_attributes = np.array(chosen, np.float32).reshape(shape)
         else:
@@ -86,10 +92,10 @@ class Encoder:
 def offsets_of(batch: Batch, names: Sequence[str], more: int = 0) -> I64:
     """Return where each example's IDs begin if the named columns, and `more` single-valued ones, are concatenated."""
     columns = [batch.columns[name] for name in names]
-    if all(one.offsets is None for one in columns):
+    if all(column.offsets is None for column in columns):
         return np.arange((len(names) + more) * batch.size + 1)
     rest = np.ones(more * batch.size, np.int64)
-    return np.cumsum(np.concatenate([[0], *(one.lengths for one in columns), rest]))
+    return np.cumsum(np.concatenate([[0], *(column.lengths for column in columns), rest]))
 
 
 def _directions(
@@ -99,7 +105,7 @@ def _directions(
     found, normal = np.zeros((layout.dense_width, size), np.float32), NormalDist().inv_cdf
     for name in names:
         for at, row in enumerate(found[layout.spans[name]]):
-            row[:] = [normal(one) for one in _uniform(f"{options.columns[name]} {at}", size)]
+            row[:] = [normal(draw) for draw in _uniform(f"{options.columns[name]} {at}", size)]
     return found
 
 

@@ -79,8 +79,10 @@ class BayesianRegression:
     def __init__(self, layout: FeatureLayout, options: BanditSettings) -> None:
         roles, self._options = options.roles, options
         self._encoder = Encoder(layout, options)
-        self._ids = [one for one in layout.fields if roles[one.name] not in ("head", "history")]
-        self._headed = [one for one in layout.fields if roles[one.name] == "head"]
+        self._ids = [
+            field for field in layout.fields if roles[field.name] not in ("head", "history")
+        ]
+        self._headed = [field for field in layout.fields if roles[field.name] == "head"]
         self._table = self._ids[0].table
         # The shared head already has the weights of the numeric context.
         numeric = {
@@ -91,10 +93,14 @@ class BayesianRegression:
         }
         self._numeric = np.array([*numeric], np.int64)
         self._names = ["", *(layout.numbers[at] for at in numeric)]
-        each = [*(roles[one.name] for one in self._ids), "bias", *numeric.values()]
-        counts = Counter(each)
-        self._variances = np.array([_VARIANCES[one] / counts[one] for one in each], np.float32)
-        self._own = np.array([one not in ("bias", "offset", "context") for one in each], np.float32)
+        term_roles = [*(roles[field.name] for field in self._ids), "bias", *numeric.values()]
+        counts = Counter(term_roles)
+        self._variances = np.array(
+            [_VARIANCES[role] / counts[role] for role in term_roles], np.float32
+        )
+        self._own = np.array(
+            [role not in ("bias", "offset", "context") for role in term_roles], np.float32
+        )
         heads = len(self._headed) + len(self._encoder.attributes)
         self._head_variances = np.array([_OF_HEADS] * (heads + 1), np.float32) / max(heads, 1)
         self._head_variances[len(self._headed)] = _OF_SHARED_HEAD
@@ -105,7 +111,7 @@ class BayesianRegression:
 
     def dense_shapes(self) -> Mapping[str, DenseShape]:
         shared = ["", *self._encoder.attributes]
-        ids, headed = ([one.name for one in some] for some in (self._ids, self._headed))
+        ids, headed = ([field.name for field in some] for some in (self._ids, self._headed))
         return {
             WEIGHTS: _shape(self._names, self.row_width),
             SHARED_HEADS: _shape(shared, self._options.table_widths()[HEADS]),
@@ -218,9 +224,9 @@ def _terms(
 ) -> Terms:
     """Return the terms of some fields of one table, and of numbers whose rows follow those of that table."""
     n, more = numbers.shape
-    offsets = offsets_of(inputs.batch, [one.name for one in fields], more)
+    offsets = offsets_of(inputs.batch, [field.name for field in fields], more)
     first = len(inputs.rows[fields[0].table]) if fields else 0
-    places = [inputs.lookups[one.table].inverse[one.name] for one in fields]
+    places = [inputs.lookups[field.table].inverse[field.name] for field in fields]
     rows = np.concatenate([*places, np.arange(first, first + more).repeat(n)])
     values = np.ones(len(rows), np.float32)
     values[len(rows) - n * more :] = numbers.T.reshape(-1)

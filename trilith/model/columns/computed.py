@@ -87,8 +87,8 @@ class ComputedColumn:
         except Exception as error:  # noqa: BLE001  # any error in user code is reported per row
             if size > 1:
                 half = size // 2
-                self._compute([one[:half] for one in given], half, parts, failures)
-                self._compute([one[half:] for one in given], size - half, parts, failures)
+                self._compute([column[:half] for column in given], half, parts, failures)
+                self._compute([column[half:] for column in given], size - half, parts, failures)
                 return
             column = pa.nulls(size)
             failures.append(f"{type(error).__name__}: {error}")
@@ -105,31 +105,33 @@ class ComputedColumn:
 
 def with_computed(
     computed: Sequence[ComputedColumn],
-    each: pa.RecordBatch,
+    batch: pa.RecordBatch,
     shared: pa.RecordBatch | None = None,
     missing: MissingTexts = USUAL_MISSING,
 ) -> tuple[pa.RecordBatch, pa.RecordBatch | None]:
-    """Add the computed columns to the per-row columns `each` and the one-row columns `shared`.
+    """Add the computed columns to the per-row columns `batch` and the one-row columns `shared`.
 
     A column that needs only shared inputs is computed once. Raises FeatureError if an input is missing.
     """
-    for one in computed:
+    for column in computed:
         of_all = [] if shared is None else shared.schema.names
-        absent = [name for name in one.of if name not in of_all and name not in each.schema.names]
+        absent = [
+            name for name in column.of if name not in of_all and name not in batch.schema.names
+        ]
         if absent:
-            raise FeatureError(one.name, f"column {absent[0]!r} is missing")
-        if shared is not None and all(name in of_all for name in one.of):
-            found = one.compute({name: shared.column(name) for name in one.of}, 1, missing)
-            shared = _replaced(shared, one, *found)
+            raise FeatureError(column.name, f"column {absent[0]!r} is missing")
+        if shared is not None and all(name in of_all for name in column.of):
+            found = column.compute({name: shared.column(name) for name in column.of}, 1, missing)
+            shared = _replaced(shared, column, *found)
             continue
         columns: dict[str, Any] = {}
-        for name in one.of:
-            if name in each.schema.names:
-                columns[name] = each.column(name)
+        for name in column.of:
+            if name in batch.schema.names:
+                columns[name] = batch.column(name)
             elif shared is not None:
                 columns[name] = shared.column(name)
-        each = _replaced(each, one, *one.compute(columns, each.num_rows, missing))
-    return each, shared
+        batch = _replaced(batch, column, *column.compute(columns, batch.num_rows, missing))
+    return batch, shared
 
 
 def nondeterministic_columns(
@@ -143,16 +145,16 @@ def nondeterministic_columns(
     """
     found: list[str] = []
     rows = columns.slice(0, _REQUESTED_TWICE)
-    for one in computed:
-        if not rows.num_rows or any(name not in rows.schema.names for name in one.of):
+    for column in computed:
+        if not rows.num_rows or any(name not in rows.schema.names for name in column.of):
             continue
-        given = {name: rows.column(name) for name in one.of}
+        given = {name: rows.column(name) for name in column.of}
         with suppress(FeatureError):
-            first = one.compute(given, rows.num_rows, missing)
-            again = one.compute(given, rows.num_rows, missing)
+            first = column.compute(given, rows.num_rows, missing)
+            again = column.compute(given, rows.num_rows, missing)
             if not _are_same(first[0].to_pylist(), again[0].to_pylist()):
-                found.append(one.name)
-            rows = _replaced(rows, one, *first)
+                found.append(column.name)
+            rows = _replaced(rows, column, *first)
     return found
 
 
@@ -165,13 +167,13 @@ def nondeterminism_warning(name: str) -> str:
     )
 
 
-def _are_same(one: Any, other: Any) -> bool:
+def _are_same(first: Any, other: Any) -> bool:
     """Return whether two values are equal up to rounding, treating NaN as equal to NaN."""
-    if isinstance(one, list) and isinstance(other, list):
-        return len(one) == len(other) and all(map(_are_same, one, other))
-    if isinstance(one, float) and isinstance(other, float):
-        return math.isclose(one, other, rel_tol=1e-6) or (one != one and other != other)
-    return bool(one == other)
+    if isinstance(first, list) and isinstance(other, list):
+        return len(first) == len(other) and all(map(_are_same, first, other))
+    if isinstance(first, float) and isinstance(other, float):
+        return math.isclose(first, other, rel_tol=1e-6) or (first != first and other != other)
+    return bool(first == other)
 
 
 def imported(path: str, folder: Path) -> Callable[..., Any]:
@@ -229,10 +231,10 @@ def _given(column: Column, kind: Kind, size: int, missing: MissingTexts) -> Any:
 
 
 def _replaced(
-    batch: pa.RecordBatch, one: ComputedColumn, column: Column, failures: Column | None
+    batch: pa.RecordBatch, computed: ComputedColumn, column: Column, failures: Column | None
 ) -> pa.RecordBatch:
     columns = dict(zip(batch.schema.names, batch.columns, strict=True))
-    columns[one.name] = column
+    columns[computed.name] = column
     if failures is not None:
-        columns[one.failures] = failures
+        columns[computed.failures] = failures
     return pa.RecordBatch.from_pydict(columns)

@@ -169,13 +169,13 @@ def _nested(text: str) -> list[str | None] | None:
     values: list[str | None] = []
     inner = list(found)
     while inner:
-        one = inner.pop(0)
-        if isinstance(one, list | tuple | set):
-            inner = [*one, *inner]
-        elif isinstance(one, dict):
+        item = inner.pop(0)
+        if isinstance(item, list | tuple | set):
+            inner = [*item, *inner]
+        elif isinstance(item, dict):
             return None
         else:
-            values.append(text_of(one))
+            values.append(text_of(item))
     return values
 
 

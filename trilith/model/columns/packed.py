@@ -91,7 +91,7 @@ def unpacked(records: pa.RecordBatch) -> pa.RecordBatch:
 
 def coalesced(columns: Iterable[Column | None]) -> Column:
     """Return each row's first value that is not null. At least one column must be given."""
-    given = [one for one in columns if one is not None]
+    given = [column for column in columns if column is not None]
     found: Column = given[0] if len(given) == 1 else pc.coalesce(*unified(given))
     return found
 
@@ -102,5 +102,5 @@ def _parsed(name: str) -> tuple[str, ...]:
         members = json.loads(name.removeprefix(_PREFIX))
     except (ValueError, RecursionError):
         return ()
-    is_valid = isinstance(members, list) and all(isinstance(one, str) for one in members)
+    is_valid = isinstance(members, list) and all(isinstance(member, str) for member in members)
     return tuple(members) if is_valid else ()

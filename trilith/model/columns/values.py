@@ -153,8 +153,8 @@ def _marked(column: Column, failed: Bool | None) -> Column:
 
 def _as_lists(columns: Sequence[Column]) -> list[Column]:
     lists = [lists_of(column) for column in columns]
-    values = unified([each.values for each in lists])
-    return [Lists(each.offsets, held).column for each, held in zip(lists, values, strict=True)]
+    values = unified([part.values for part in lists])
+    return [Lists(part.offsets, held).column for part, held in zip(lists, values, strict=True)]
 
 
 def _single_texts(column: Column) -> tuple[Column, Bool | None]:
@@ -211,7 +211,7 @@ def python_value(value: Any) -> Any:
     if pt.is_dictionary(kind):
         return python_value(value.value)
     if is_list(kind):
-        return [python_value(each) for each in value.values]
+        return [python_value(item) for item in value.values]
     if pt.is_struct(kind):
         return {kind.field(i).name: python_value(value[i]) for i in range(kind.num_fields)}
     if pt.is_temporal(kind):

@@ -24,12 +24,12 @@ _MAX_TOKENS = 512
 
 # Each function takes the token embeddings [tokens, size] and their 1-based positions.
 POOLINGS: Mapping[str, Callable[[Any, Any], Any]] = {
-    "cls": lambda each, _: each[0],
-    "max": lambda each, _: each.max(axis=0),
-    "mean": lambda each, _: each.mean(axis=0),
-    "mean_sqrt_len_tokens": lambda each, _: each.sum(axis=0) / len(each) ** 0.5,
-    "weightedmean": lambda each, positions: positions @ each / positions.sum(),
-    "lasttoken": lambda each, _: each[-1],
+    "cls": lambda vectors, _: vectors[0],
+    "max": lambda vectors, _: vectors.max(axis=0),
+    "mean": lambda vectors, _: vectors.mean(axis=0),
+    "mean_sqrt_len_tokens": lambda vectors, _: vectors.sum(axis=0) / len(vectors) ** 0.5,
+    "weightedmean": lambda vectors, positions: positions @ vectors / positions.sum(),
+    "lasttoken": lambda vectors, _: vectors[-1],
 }
 # Most configurations have a flag for each pooling. Several are concatenated in this order.
 _FLAGS = {
@@ -122,7 +122,7 @@ def _token_limit(folder: Path) -> int:
         _config(folder / "tokenizer_config.json").get("model_max_length"),
         _config(folder / "config.json").get("max_position_embeddings"),
     )
-    return min((int(one) for one in limits if one and one > 0), default=FALLBACK_TOKENS)
+    return min((int(limit) for limit in limits if limit and limit > 0), default=FALLBACK_TOKENS)
 
 
 def _dense(folder: Path) -> Dense:

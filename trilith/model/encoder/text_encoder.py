@@ -52,10 +52,10 @@ class TextEncoder:
             self._prompt_tokens = len(self._tokens(files.recipe.prompt)) - len(self._end)
         self._session = session_of(str(files.path / MODEL), "text")
         self._inputs = {
-            one.name: np.int32 if one.type == "tensor(int32)" else np.int64
-            for one in self._session.get_inputs()
+            node.name: np.int32 if node.type == "tensor(int32)" else np.int64
+            for node in self._session.get_inputs()
         }
-        outputs = [one.name for one in self._session.get_outputs()]
+        outputs = [node.name for node in self._session.get_outputs()]
         self._is_pooled = _POOLED in outputs and not spec.is_legacy and not self._prompt_tokens
         self._output = _POOLED if self._is_pooled else outputs[0]
         if not (self._is_pooled or files.recipe.pooling):
@@ -97,8 +97,8 @@ class TextEncoder:
 
     def _tokens(self, text: str) -> list[int]:
         found = self._tokenizer.encode(text.lower() if self._recipe.lowercase else text)
-        each = zip(found.ids, found.attention_mask, strict=True)
-        return [one for one, is_real in each if is_real]
+        pairs = zip(found.ids, found.attention_mask, strict=True)
+        return [token for token, is_real in pairs if is_real]
 
     def _encoded(self, text: str) -> F32:
         """Encode one text by itself. Batching would make the rounding errors depend on the other texts."""
@@ -112,14 +112,14 @@ class TextEncoder:
         given["position_ids"] = np.arange(len(tokens))[None]
         inputs = {name: given[name].astype(kind) for name, kind in self._inputs.items()}
         output = self._session.run([self._output], inputs)[0]
-        each = output.reshape(-1, output.shape[-1]).astype(np.float32)
+        vectors = output.reshape(-1, output.shape[-1]).astype(np.float32)
         if self._is_pooled:
-            vector: F32 = each[0]
+            vector: F32 = vectors[0]
             return normalized(vector) if recipe.steps[-1:] == (normalized,) else vector
-        first = min(self._prompt_tokens, len(each) - 1)
-        positions = np.arange(first + 1, len(each) + 1, dtype=np.float32)
+        first = min(self._prompt_tokens, len(vectors) - 1)
+        positions = np.arange(first + 1, len(vectors) + 1, dtype=np.float32)
         modes = recipe.pooling or ("mean",)
-        vector = np.concatenate([POOLINGS[mode](each[first:], positions) for mode in modes])
+        vector = np.concatenate([POOLINGS[mode](vectors[first:], positions) for mode in modes])
         for step in recipe.steps:
             vector = step(vector)
         return vector

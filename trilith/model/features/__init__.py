@@ -54,8 +54,8 @@ __all__ = [
 
 # By name, in the order of docs/reference/job-file.md.
 KINDS: Mapping[str, type[Feature]] = {
-    one.kind: one
-    for one in (
+    cls.kind: cls
+    for cls in (
         Categorical,
         MultiValued,
         Bucketised,

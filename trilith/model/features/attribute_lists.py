@@ -54,36 +54,39 @@ class AttributeLists(AttributeEnricher):
 
     @property
     def width(self) -> int:
-        return _VALUES + 2 * max(one.max_values for one in self.features) + ORDER_WORDS
+        return _VALUES + 2 * max(feature.max_values for feature in self.features) + ORDER_WORDS
 
     def fill(self, examples: Examples, keys: Keys, rows: F32, pull: Pull) -> Enriched:
         del pull
         size, updates = examples.batch.size, np.zeros_like(rows)
-        for one, places in zip(self.features, keys.places, strict=True):
-            column = examples.columns[one.name]
+        for feature, places in zip(self.features, keys.places, strict=True):
+            column = examples.columns[feature.name]
             has_values, column = column.lengths > 0, column.only(~is_missing(column.fids))
             source, new, written = latest_sources(examples, places, has_values, rows, updates)
-            _write(updates, new, column.take(written, one.max_values))
+            _write(updates, new, column.take(written, feature.max_values))
             # Each example takes its own values, those of an earlier example, or a stored row.
             chosen = np.where(source > 0, source - 1, size + places)
             chosen = np.where(has_values | (source < 0), np.arange(size), chosen)
             both = FidColumn.concatenated(
-                [column, stored_lists(rows, slot_prefix(one.name, one.slot))]
+                [column, stored_lists(rows, slot_prefix(feature.name, feature.slot))]
             )
-            examples.columns[one.name] = both.take(chosen)
+            examples.columns[feature.name] = both.take(chosen)
         self._cross(examples.columns)
         return Enriched(keys.fids, rows, updates)
 
     def logged(self, batch: Batch) -> Mapping[str, Column]:
-        return {served_column(one): as_lists(batch.columns[one.name]) for one in self.features}
+        return {
+            served_column(feature): as_lists(batch.columns[feature.name])
+            for feature in self.features
+        }
 
     def as_served(self, batch: Batch, rows: InputRows) -> Batch:
         columns = dict(batch.columns)
-        for one in self.features:
-            if rows.says(name := served_column(one)):
-                served = MultiValued(one.name, name, one.slot).extract(rows, {})
-                is_logged = ~nulls(rows.column(one.name, name))
-                columns[one.name] = columns[one.name].replaced(is_logged, served)
+        for feature in self.features:
+            if rows.says(name := served_column(feature)):
+                served = MultiValued(feature.name, name, feature.slot).extract(rows, {})
+                is_logged = ~nulls(rows.column(feature.name, name))
+                columns[feature.name] = columns[feature.name].replaced(is_logged, served)
         self._cross(columns)
         return replace(batch, columns=columns)
 

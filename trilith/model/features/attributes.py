@@ -51,11 +51,11 @@ class AttributeEnricher(Enricher):
 
     @property
     def key_features(self) -> list[str]:
-        return [one.attribute_of or "" for one in self.features]
+        return [feature.attribute_of or "" for feature in self.features]
 
     @property
     def id_columns(self) -> tuple[str, ...]:
-        return (*super().id_columns, *(one.name for one in self.crosses))
+        return (*super().id_columns, *(cross.name for cross in self.crosses))
 
     def keys(self, examples: Examples) -> Keys:
         return examples.keys([*map(attribute_key_of, self.features)])
@@ -85,15 +85,15 @@ class Attributes(AttributeEnricher):
 
     @classmethod
     def of(cls, spec: FeatureSpec, *, expires: bool) -> Self:
-        own = (one for one in spec.features if one.attribute_of)
-        found = tuple(one for one in own if not (one.is_vector or one.has_many))
+        own = (feature for feature in spec.features if feature.attribute_of)
+        found = tuple(feature for feature in own if not (feature.is_vector or feature.has_many))
         return cls(
             found, crosses_of(found, spec), spec.layout.numbers, expires, spec.filtered_numbers
         )
 
     def keys(self, examples: Examples) -> Keys:
         filtered = () if examples.batch.exact is None else self.filtered
-        exact = [key for one in filtered for key in _exact_keys(one)[1:]]
+        exact = [key for feature in filtered for key in _exact_keys(feature)[1:]]
         return examples.keys([*map(attribute_key_of, self.features), *exact])
 
     def fill(self, examples: Examples, keys: Keys, rows: F32, pull: Pull) -> Enriched:
@@ -106,12 +106,12 @@ class Attributes(AttributeEnricher):
             for bits in packed(values, dense[:, self.numbers.index(number.name)]):
                 entries = SequenceEntries(given, bits.view(np.int64))
                 latest_entries(examples, next(parts), entries, rows.copy(), updates, 1)
-        for one, places in zip(self.features, keys.places, strict=False):
-            if isinstance(one, FidFeature):
-                values = columns[one.name].fids
+        for feature, places in zip(self.features, keys.places, strict=False):
+            if isinstance(feature, FidFeature):
+                values = columns[feature.name].fids
                 lacks, bits = is_missing(values), values & np.uint64(IDENTITY_MASK)
             else:
-                numbers = dense[:, self.numbers.index(one.name)]
+                numbers = dense[:, self.numbers.index(feature.name)]
                 lacks, bits = np.isnan(numbers), numbers.copy().view(np.uint32).astype(np.uint64)
             entries = SequenceEntries(examples.storing(~lacks), bits.view(np.int64))
             found = latest_entries(examples, places, entries, rows.copy(), updates, 1)
@@ -119,13 +119,13 @@ class Attributes(AttributeEnricher):
             has_one = np.diff(found.offsets) > 0
             filled = np.flatnonzero(lacks & has_one)
             last = found.fids[found.offsets[filled]]
-            if isinstance(one, FidFeature):
+            if isinstance(feature, FidFeature):
                 values = values.copy()
-                values[filled] = last | slot_prefix(one.name, one.slot)
-                columns[one.name] = FidColumn(values)
-            elif isinstance(one, DenseFeature):
+                values[filled] = last | slot_prefix(feature.name, feature.slot)
+                columns[feature.name] = FidColumn(values)
+            elif isinstance(feature, DenseFeature):
                 numbers[filled] = last.astype(np.uint32).view(np.float32)
-                numbers[lacks & ~has_one] = one.without
+                numbers[lacks & ~has_one] = feature.without
         self._cross(columns)
         return Enriched(keys.fids, rows, updates)
 
@@ -152,36 +152,38 @@ class Attributes(AttributeEnricher):
     def logged(self, batch: Batch) -> Mapping[str, Column]:
         """Return the attribute values for the impression log, as integer bit patterns to avoid rounding."""
         return {
-            served_column(one): pa.array(
-                identities(batch.columns[one.name].fids)
-                if isinstance(one, FidFeature)
-                else batch.dense[:, self.numbers.index(one.name)].view(np.uint32).astype(np.int64)
+            served_column(feature): pa.array(
+                identities(batch.columns[feature.name].fids)
+                if isinstance(feature, FidFeature)
+                else batch.dense[:, self.numbers.index(feature.name)]
+                .view(np.uint32)
+                .astype(np.int64)
             )
-            for one in self.features
+            for feature in self.features
         }
 
     def as_served(self, batch: Batch, rows: InputRows) -> Batch:
         columns, dense = dict(batch.columns), batch.dense.copy()
-        for one in self.features:
-            column = rows.optional(one.name, served_column(one))
+        for feature in self.features:
+            column = rows.optional(feature.name, served_column(feature))
             served = np.empty(0) if column is None else numbers_of(column).values
             there = np.flatnonzero((served >= 0) & (served <= IDENTITY_MASK))
             bits = served[there].astype(np.uint64)
-            if isinstance(one, FidFeature):
-                values = columns[one.name].fids.copy()
-                values[there] = bits | slot_prefix(one.name, one.slot)
-                columns[one.name] = FidColumn(values)
-            elif isinstance(one, DenseFeature):
-                numbers = dense[:, self.numbers.index(one.name)]
+            if isinstance(feature, FidFeature):
+                values = columns[feature.name].fids.copy()
+                values[there] = bits | slot_prefix(feature.name, feature.slot)
+                columns[feature.name] = FidColumn(values)
+            elif isinstance(feature, DenseFeature):
+                numbers = dense[:, self.numbers.index(feature.name)]
                 numbers[there] = bits.astype(np.uint32).view(np.float32)
-                numbers[~np.isfinite(numbers)] = one.without
+                numbers[~np.isfinite(numbers)] = feature.without
         self._cross(columns)
         return replace(batch, columns=columns, dense=dense)
 
 
 def crosses_of(features: Sequence[Feature], spec: FeatureSpec) -> tuple[Cross, ...]:
     """Return the crosses that include any of the features."""
-    names = {one.name for one in features}
+    names = {feature.name for feature in features}
     return tuple(f for f in spec.features if isinstance(f, Cross) and not names.isdisjoint(f.of))
 
 

@@ -31,7 +31,7 @@ class CountingEnricher(Enricher):
 
     @cached_property
     def names(self) -> tuple[str, ...]:
-        return tuple(one.name for one in self.features)
+        return tuple(feature.name for feature in self.features)
 
     @cached_property
     def column(self) -> str:
@@ -57,7 +57,7 @@ def read_packed(rows: InputRows, names: tuple[str, ...], out: F32) -> None:
     Another model may have logged other values, of which those that both models use are copied. The column
     with exactly these names takes precedence.
     """
-    for name in sorted(rows.names, key=lambda one: members_of(one) == names):
+    for name in sorted(rows.names, key=lambda name: members_of(name) == names):
         members = members_of(name)
         if not members or {*members}.isdisjoint(names) or not rows.says(name):
             continue
@@ -71,6 +71,6 @@ def read_packed(rows: InputRows, names: tuple[str, ...], out: F32) -> None:
         if members == names:
             out[is_valid] = values
         else:
-            own = [at for at, one in enumerate(names) if one in members]
+            own = [at for at, name in enumerate(names) if name in members]
             theirs = [members.index(names[at]) for at in own]
             out[np.flatnonzero(is_valid)[:, None], own] = values[:, theirs]

@@ -152,7 +152,7 @@ class Enricher(ABC):
     @property
     def id_columns(self) -> tuple[str, ...]:
         """The names of the categorical features that this enricher fills in."""
-        return tuple(one.name for one in self.features if isinstance(one, FidFeature))
+        return tuple(feature.name for feature in self.features if isinstance(feature, FidFeature))
 
     @property
     def served_columns(self) -> tuple[str, ...]:
@@ -185,11 +185,15 @@ class Enrichment:
 
     def __init__(self, enrichers: Sequence[Enricher]) -> None:
         # Each enricher, with those whose rows are pulled just before it runs.
-        self._steps: list[tuple[Enricher, list[Enricher]]] = [(one, []) for one in enrichers]
+        self._steps: list[tuple[Enricher, list[Enricher]]] = [
+            (enricher, []) for enricher in enrichers
+        ]
         known_at: dict[str, int] = {}
-        for at, one in enumerate(enrichers):
-            self._steps[max([0, *(known_at.get(n, 0) for n in one.key_features)])][1].append(one)
-            known_at |= {feature.name: at + 1 for feature in one.features}
+        for at, enricher in enumerate(enrichers):
+            self._steps[max([0, *(known_at.get(n, 0) for n in enricher.key_features)])][1].append(
+                enricher
+            )
+            known_at |= {feature.name: at + 1 for feature in enricher.features}
 
     def run(self, examples: Examples, pull: Pull) -> list[tuple[Enricher, Enriched]]:
         """Fill in the stateful features of the examples, and return each enricher's state updates."""
@@ -199,9 +203,9 @@ class Enrichment:
         for enricher, due in self._steps:
             if due:
                 wanted = {}
-                for one in due:
-                    own = keys[one.table] = one.keys(examples)
-                    wanted[one.table] = own.fids
+                for due_enricher in due:
+                    own = keys[due_enricher.table] = due_enricher.keys(examples)
+                    wanted[due_enricher.table] = own.fids
                 rows.update(pull(wanted))
             found = enricher.fill(examples, keys[enricher.table], rows[enricher.table], pull)
             if found is not None:

@@ -255,7 +255,7 @@ def with_one_id(
             feature.name, f"this feature is {what} of {name!r}, but there is no such feature"
         )
     parts = (found, *map(others.get, found.members))
-    several = any(isinstance(one, FidFeature) and one.has_many for one in parts)
+    several = any(isinstance(part, FidFeature) and part.has_many for part in parts)
     if several or not isinstance(found, FidFeature):
         raise FeatureError(
             feature.name,

@@ -92,8 +92,8 @@ class History(FidFeature):
         return {"pooling": self.pooling}
 
     def among(self, others: Mapping[str, Feature]) -> Self:
-        thing, _ = (with_one_id(self, "a history", name, others) for name in self.members)
-        return replace(self, slot=thing.slot, table=thing.table)
+        item, _ = (with_one_id(self, "a history", name, others) for name in self.members)
+        return replace(self, slot=item.slot, table=item.table)
 
     def extract(self, rows: InputRows, done: Mapping[str, FidColumn]) -> FidColumn:
         """Return an empty column, which the Histories enricher later fills with each example's history."""
@@ -112,18 +112,20 @@ class Histories(Enricher):
 
     @classmethod
     def of(cls, spec: FeatureSpec, *, expires: bool) -> Self:
-        return cls(tuple(one for one in spec.features if isinstance(one, History)), expires)
+        return cls(
+            tuple(feature for feature in spec.features if isinstance(feature, History)), expires
+        )
 
     @property
     def width(self) -> int:
-        return ENTRY_WIDTH * max(one.last for one in self.features)
+        return ENTRY_WIDTH * max(feature.last for feature in self.features)
 
     @property
     def key_features(self) -> list[str]:
-        return [one.by for one in self.features]
+        return [feature.by for feature in self.features]
 
     def keys(self, examples: Examples) -> Keys:
-        return examples.keys([(one.by, _salt(one)) for one in self.features])
+        return examples.keys([(feature.by, _salt(feature)) for feature in self.features])
 
     def merged(self, feature: History, owners: U64, pull: Pull) -> FidColumn:
         """Return one example's history, with the latest items of all `owners`, which are IDs of `feature.by`."""
@@ -141,28 +143,33 @@ class Histories(Enricher):
         del pull
         size, labels, updates = examples.batch.size, examples.batch.labels, np.zeros_like(rows)
         acted = np.zeros(size, np.bool_) if labels is None else labels.reshape(size, -1)[:, 0] > 0
-        for one, places in zip(self.features, keys.places, strict=True):
-            items = examples.columns[one.of].fids
+        for feature, places in zip(self.features, keys.places, strict=True):
+            items = examples.columns[feature.of].fids
             entries = SequenceEntries(acted & ~is_missing(items), identities(items))
             # Two features may share rows, so each one reads a copy.
-            found = latest_entries(examples, places, entries, rows.copy(), updates, one.last)
-            fids = found.fids | slot_prefix(one.name, one.slot)
-            examples.columns[one.name] = replace(found, fids=fids)
+            found = latest_entries(examples, places, entries, rows.copy(), updates, feature.last)
+            fids = found.fids | slot_prefix(feature.name, feature.slot)
+            examples.columns[feature.name] = replace(found, fids=fids)
         return Enriched(keys.fids, rows, updates)
 
     def logged(self, batch: Batch) -> Mapping[str, Column]:
-        return {served_column(one): as_lists(batch.columns[one.name]) for one in self.features}
+        return {
+            served_column(feature): as_lists(batch.columns[feature.name])
+            for feature in self.features
+        }
 
     def as_served(self, batch: Batch, rows: InputRows) -> Batch:
         columns = dict(batch.columns)
-        for one in self.features:
-            name = served_column(one)
+        for feature in self.features:
+            name = served_column(feature)
             if rows.says(name):
-                served = MultiValued(one.name, name, one.slot).extract(rows, {})
-                both = FidColumn.concatenated([served, columns[one.name]])
-                lacks = nulls(rows.column(one.name, name))
+                served = MultiValued(feature.name, name, feature.slot).extract(rows, {})
+                both = FidColumn.concatenated([served, columns[feature.name]])
+                lacks = nulls(rows.column(feature.name, name))
                 # The model that served this may have had a longer history.
-                columns[one.name] = both.take(np.arange(batch.size) + lacks * batch.size, one.last)
+                columns[feature.name] = both.take(
+                    np.arange(batch.size) + lacks * batch.size, feature.last
+                )
         return replace(batch, columns=columns)
 
 

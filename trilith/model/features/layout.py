@@ -54,7 +54,7 @@ class FeatureLayout:
 
     @cached_property
     def field_names(self) -> tuple[str, ...]:
-        return tuple(one.name for one in self.fields)
+        return tuple(member.name for member in self.fields)
 
     @cached_property
     def spans(self) -> Mapping[str, slice]:
@@ -67,7 +67,7 @@ class FeatureLayout:
     @property
     def has_derived(self) -> bool:
         """Whether the model computes per-example embeddings from vectors or attention (model.models.derived)."""
-        return bool(self.vectors) or any(one.is_attended for one in self.fields)
+        return bool(self.vectors) or any(member.is_attended for member in self.fields)
 
     @property
     def things(self) -> int:
@@ -80,13 +80,13 @@ class FeatureLayout:
 
     def parts(self, dim: int) -> Parts:
         """Return (feature name, width) for each embedding and dense input of the first layer, in order."""
-        vectors = ((one.name, dim) for one in self.fields)
+        vectors = ((member.name, dim) for member in self.fields)
         return (*vectors, *((name, 1) for name in self.numbers))
 
     @property
     def tables(self) -> dict[str, tuple[str, ...]]:
         """The feature names grouped by embedding table, in order of appearance."""
         named: dict[str, tuple[str, ...]] = {}
-        for one in self.fields:
-            named[one.table] = (*named.get(one.table, ()), one.name)
+        for member in self.fields:
+            named[member.table] = (*named.get(member.table, ()), member.name)
         return named

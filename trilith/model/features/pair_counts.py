@@ -130,7 +130,7 @@ class PairCounts(CountingEnricher):
 
     @cached_property
     def features(self) -> tuple[PairCount, ...]:
-        keys = [CounterKey(tuple(one.name for one in members)) for members in self.counted]
+        keys = [CounterKey(tuple(member.name for member in members)) for members in self.counted]
         # A key that is counted at several resolutions needs several names.
         finer = ["finer " * keys[:at].count(of) for at, of in enumerate(keys)]
         return tuple(
@@ -151,7 +151,7 @@ class PairCounts(CountingEnricher):
 
     @cached_property
     def key_features(self) -> list[str]:
-        return [*dict.fromkeys(one.name for members in self.counted for one in members)]
+        return [*dict.fromkeys(member.name for members in self.counted for member in members)]
 
     def table_spec(self, ttl_s: Mapping[int, int | None], shards: int) -> TableSpec:
         """Return one shard's state table. A row has the slot and the TTL of its key's first ID feature."""
@@ -161,17 +161,17 @@ class PairCounts(CountingEnricher):
 
     @cached_property
     def key_rules(self) -> KeyRules:
-        used = dict.fromkeys(one for members in self.counted for one in members)
-        buckets = [one for one in used if isinstance(one, Buckets)]
-        ids = [one for one in used if isinstance(one, Ids)]
-        longest = max((len(one.edges) for one in buckets), default=0)
+        used = dict.fromkeys(member for members in self.counted for member in members)
+        buckets = [member for member in used if isinstance(member, Buckets)]
+        ids = [member for member in used if isinstance(member, Ids)]
+        longest = max((len(bucket.edges) for bucket in buckets), default=0)
         edges = np.full((len(buckets), longest), np.nan, np.float32)
-        for row, one in zip(edges, buckets, strict=True):
-            row[: len(one.edges)] = one.edges
-        rules = [(one.column, one.salt, one.ignored_bits) for one in buckets]
+        for row, bucket in zip(edges, buckets, strict=True):
+            row[: len(bucket.edges)] = bucket.edges
+        rules = [(bucket.column, bucket.salt, bucket.ignored_bits) for bucket in buckets]
         codes, keys = [*buckets, *ids, None], [(), *self.counted]
         return KeyRules(
-            [one.name for one in ids],
+            [member.name for member in ids],
             np.array(rules, np.int64).reshape(-1, 3),
             edges,
             np.array([[*map(codes.index, (*members, None, None)[:2])] for members in keys]),
@@ -226,4 +226,4 @@ class PairCounts(CountingEnricher):
 
 
 def _slot_of(members: tuple[Member, ...]) -> int:
-    return next((one.slot for one in members if isinstance(one, Ids)), PAIR_SLOT)
+    return next((member.slot for member in members if isinstance(member, Ids)), PAIR_SLOT)

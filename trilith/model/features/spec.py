@@ -93,7 +93,9 @@ class FeatureSpec:
             if feature.name in by_name:
                 raise FeatureError(feature.name, "two features have this name; rename one of them")
             by_name[feature.name] = feature
-        object.__setattr__(self, "features", tuple(one.among(by_name) for one in self.features))
+        object.__setattr__(
+            self, "features", tuple(feature.among(by_name) for feature in self.features)
+        )
         for feature in self.features:
             if not isinstance(feature, FidFeature):
                 continue
@@ -124,14 +126,18 @@ class FeatureSpec:
         return self._columns_of(f for f in self.features if f.name not in self.held)
 
     def _columns_of(self, features: Iterable[Feature]) -> tuple[str, ...]:
-        of = {one.name: tuple(one.of) for one in self.computed}
+        of = {column.name: tuple(column.of) for column in self.computed}
         read = (name for f in features for name in f.columns)
         return tuple(dict.fromkeys(raw for name in read for raw in of.get(name, (name,))))
 
     @cached_property
     def held_rows(self) -> Mapping[str, InputRows]:
         """A one-row input for each feature that has a fixed value at inference (`in_requests`)."""
-        of = {one.name: one.columns[0] for one in self.features if one.name in self.held}
+        of = {
+            feature.name: feature.columns[0]
+            for feature in self.features
+            if feature.name in self.held
+        }
         return {
             name: InputRows(
                 pa.RecordBatch.from_pydict({column: [self.held[name]]}),
@@ -149,21 +155,25 @@ class FeatureSpec:
     @cached_property
     def statistics(self) -> Statistics | None:
         """The component that computes statistics, or None if the job has none."""
-        return next((one for one in self.enrichers if isinstance(one, Statistics)), None)
+        return next(
+            (enricher for enricher in self.enrichers if isinstance(enricher, Statistics)), None
+        )
 
     @cached_property
     def pairs(self) -> PairCounts | None:
         """The component that computes pair counts, or None if the job has none."""
-        return next((one for one in self.enrichers if isinstance(one, PairCounts)), None)
+        return next(
+            (enricher for enricher in self.enrichers if isinstance(enricher, PairCounts)), None
+        )
 
     @cached_property
     def _counting(self) -> list[CountingEnricher]:
-        return [one for one in self.enrichers if isinstance(one, CountingEnricher)]
+        return [enricher for enricher in self.enrichers if isinstance(enricher, CountingEnricher)]
 
     @cached_property
     def counted_names(self) -> tuple[str, ...]:
         """The names of the pair counts and statistics, which records may also give as columns."""
-        return tuple(name for one in self._counting for name in one.names)
+        return tuple(name for enricher in self._counting for name in enricher.names)
 
     @property
     def is_live(self) -> bool:
@@ -174,20 +184,25 @@ class FeatureSpec:
     def counts_actions(self) -> bool:
         """Whether views and actions update count and history features at once, before labels are joined."""
         # A challenger's selection rules need clicks at once too, and attributes cannot leak a label.
-        logged = (own for one in self.enrichers if one.served_columns for own in one.features)
-        is_safe = all(self.selection is not None and one.attribute_of for one in logged)
+        logged = (
+            own
+            for enricher in self.enrichers
+            if enricher.served_columns
+            for own in enricher.features
+        )
+        is_safe = all(self.selection is not None and feature.attribute_of for feature in logged)
         return not self.counted_numbers and (self.is_tallied or is_safe)
 
     @property
     def logged(self) -> tuple[str, ...]:
         """The names of the optional columns that hold the stateful feature values logged at serving time."""
-        packed = (one.column for one in self._counting)
+        packed = (enricher.column for enricher in self._counting)
         return (*packed, *self.counted_names, *self.served_columns)
 
     @property
     def served_columns(self) -> tuple[str, ...]:
         """The names of the columns that hold the histories and attributes logged at serving time."""
-        return tuple(name for one in self.enrichers for name in one.served_columns)
+        return tuple(name for enricher in self.enrichers for name in enricher.served_columns)
 
     def slate_keys(self, columns: pa.RecordBatch) -> U64:
         """Return a key for each row that is equal within a slate; see model.features.slates."""
@@ -196,14 +211,18 @@ class FeatureSpec:
     @cached_property
     def filtered_numbers(self) -> tuple[Numeric, ...]:
         """The numeric attributes of the recommended items, which requests can filter by."""
-        numeric = (one for one in self.features if isinstance(one, Numeric) and one.attribute_of)
-        return tuple(one for one in numeric if one.attribute_of == self.recommended)
+        numeric = (
+            feature
+            for feature in self.features
+            if isinstance(feature, Numeric) and feature.attribute_of
+        )
+        return tuple(feature for feature in numeric if feature.attribute_of == self.recommended)
 
     def exact_numbers(self, rows: InputRows) -> Exact | None:
         """Return the unrounded values of the numeric attributes that requests can filter by, or None."""
         found = [
-            exact_numbers(rows.aside().scalars(one.name, one.column), self.missing)
-            for one in self.filtered_numbers
+            exact_numbers(rows.aside().scalars(feature.name, feature.column), self.missing)
+            for feature in self.filtered_numbers
         ]
         return np.stack(found, axis=1) if found else None
 
@@ -253,14 +272,18 @@ class FeatureSpec:
     @property
     def unknown_inputs(self) -> F32:
         """The dense inputs (float32[dense_width]) of an example whose numeric values are all unknown."""
-        return np.array([one.unknown for one in self.dense for _ in range(one.size)], np.float32)
+        return np.array(
+            [feature.unknown for feature in self.dense for _ in range(feature.size)], np.float32
+        )
 
     def fingerprint(self) -> str:
         """Return a 16-digit hex hash of all settings that determine the model inputs for a raw row."""
         described: list[Any] = [[type(f).__name__, f.identity()] for f in self.features]
         if self.missing != USUAL_MISSING:
             described.append([self.missing.texts, self.missing.in_numbers])
-        described += [[one.name, one.function.__qualname__, dict(one.of)] for one in self.computed]
+        described += [
+            [column.name, column.function.__qualname__, dict(column.of)] for column in self.computed
+        ]
         described += [dict(self.held)] if self.held else []
         text = json.dumps([_RULES_VERSION, described], sort_keys=True, separators=(",", ":"))
         return hashlib.sha256(text.encode()).hexdigest()[:16]
@@ -290,10 +313,10 @@ class FeatureSpec:
         """
         size = columns.num_rows
         budget = _IdBudget(max_ids, size)
-        each = InputRows(columns, event_ts_us, self.missing, shared)
+        per_row = InputRows(columns, event_ts_us, self.missing, shared)
         once = None if shared is None else InputRows(shared, event_ts_us[:1], self.missing)
         for computed in self.computed:
-            for rows, given in ((each, columns), (once, shared)):
+            for rows, given in ((per_row, columns), (once, shared)):
                 if rows is not None and given is not None:
                     for kind, failed in computed.failed(given).items():
                         rows.reject(failed, SUBJECT, computed.failures, f"raised {kind}")
@@ -307,9 +330,9 @@ class FeatureSpec:
                 done[feature.name] = _repeated(found, size)
             elif feature.members:
                 budget.spend(feature.name, max(len(done[name].fids) for name in feature.members))
-                done[feature.name] = feature.extract(each, done)
+                done[feature.name] = feature.extract(per_row, done)
             else:
-                found = feature.extract(each, done)
+                found = feature.extract(per_row, done)
                 budget.spend(feature.name, len(found.fids))
                 done[feature.name] = found
         dense = np.empty((size, self.dense_width), np.float32)
@@ -323,13 +346,13 @@ class FeatureSpec:
         for number, span in zip(numbers, self.layout.spans.values(), strict=False):
             shared_rows = held.get(number.name, once)
             is_shared = shared_rows is not None and _all_in(shared_rows, number)
-            rows = shared_rows if shared_rows is not None and is_shared else each
+            rows = shared_rows if shared_rows is not None and is_shared else per_row
             if max_ids is not None:
                 number.check_request(rows)
             dense[:, span if number.is_vector else span.start] = number.extract(rows)
-        for one in self._counting:
-            one.read_logged(each, one.within(dense))
-        rejections = each.rejections
+        for enricher in self._counting:
+            enricher.read_logged(per_row, enricher.within(dense))
+        rejections = per_row.rejections
         if once is not None and once.rejections:
             rejections = dict.fromkeys(range(size), once.rejections[0])
         if self.in_dependency_order is not self.with_fids:
@@ -384,14 +407,14 @@ def describe_features(spec: FeatureSpec) -> Features:
     """Describe each feature's kind and settings, for the checkpoint store to detect feature changes."""
     return tuple(
         FeatureDescription(
-            name=one.name,
-            kind=one.kind,
-            settings=tuple(one.meaning().items()),
-            table=one.table if isinstance(one, FidFeature) else None,
-            slot=one.slot if isinstance(one, FidFeature) else None,
-            members=one.members,
+            name=feature.name,
+            kind=feature.kind,
+            settings=tuple(feature.meaning().items()),
+            table=feature.table if isinstance(feature, FidFeature) else None,
+            slot=feature.slot if isinstance(feature, FidFeature) else None,
+            members=feature.members,
         )
-        for one in spec.features
+        for feature in spec.features
     )
 
 

@@ -145,19 +145,19 @@ class Statistics(CountingEnricher):
 
     @cached_property
     def key_features(self) -> list[str]:
-        return [*dict.fromkeys(name for one in self.counted for name in one.of)]
+        return [*dict.fromkeys(name for counter in self.counted for name in counter.of)]
 
     def table_spec(self, slots: Mapping[str, int]) -> TableSpec:
         """Return the specification of the state table for the counters. `slots` maps features to slots."""
-        own = {slots[one.of[0]] for one in self.counted if len(one.of) == 1}
+        own = {slots[counter.of[0]] for counter in self.counted if len(counter.of) == 1}
         ttl_s = _WINDOWS_KEPT * max(self.windows_s)
-        each = dict.fromkeys({*own, ALL_SLOT, PAIR_SLOT, AFTER_SLOT}, ttl_s)
-        return state_table(self.table, self.width, self.rule, each)
+        ttls = dict.fromkeys({*own, ALL_SLOT, PAIR_SLOT, AFTER_SLOT}, ttl_s)
+        return state_table(self.table, self.width, self.rule, ttls)
 
     @cached_property
     def depend_on_slate(self) -> bool:
         """Whether any statistic, such as a rank, compares an item with the other items in its slate."""
-        return any(one.context for one in self.inputs)
+        return any(statistic.context for statistic in self.inputs)
 
     def numbers_of(self, rows: InputRows) -> F64:
         """Read the averaged columns as float64[n, columns], NaN if missing. Rejects invalid rows."""
@@ -174,11 +174,11 @@ class Statistics(CountingEnricher):
     def keys(self, examples: Examples) -> Keys:
         fids = np.empty((1 + len(self._plain), examples.batch.size), np.uint64)
         fids[0] = EVERY_ID
-        for at, one in enumerate(self._plain, 1):
+        for at, counter in enumerate(self._plain, 1):
             out = fids[at]
             # In serving, a column may have a single ID for all candidates.
-            out[:] = examples.columns[one.of[0]].fids
-            for name in one.of[1:]:
+            out[:] = examples.columns[counter.of[0]].fids
+            for name in counter.of[1:]:
                 other = np.empty_like(out)
                 other[:] = examples.columns[name].fids
                 cross_fids(out, other, np.uint64(PAIR_SLOT << 48), out)
@@ -231,11 +231,11 @@ class Statistics(CountingEnricher):
 
     @cached_property
     def _plain(self) -> list[CounterKey]:
-        return [one for one in self.counted if not one.after]
+        return [counter for counter in self.counted if not counter.after]
 
     @cached_property
     def _after(self) -> CounterKey | None:
-        return next((one for one in self.counted if one.after), None)
+        return next((counter for counter in self.counted if counter.after), None)
 
     def _seen(self, examples: Examples) -> _Seen:
         batch, n, after = examples.batch, examples.batch.size, self._after
@@ -282,7 +282,9 @@ class Statistics(CountingEnricher):
         """The distinct values to read from the counters, each as (key index, kind, outcome, window)."""
         # The kernel is fastest if the counts and rates of one window are adjacent.
         measures = set(map(self._measure_of, self.inputs))
-        return sorted(measures, key=lambda one: (one[0], one[3], one[1], one[2]))
+        return sorted(
+            measures, key=lambda measure: (measure[0], measure[3], measure[1], measure[2])
+        )
 
     @cached_property
     def _measures(self) -> I64:
@@ -291,21 +293,24 @@ class Statistics(CountingEnricher):
     @cached_property
     def _contexts(self) -> I64:
         number = {measure: at for at, measure in enumerate(self._measured)}
-        pairs = [(number[self._measure_of(one)], _CONTEXTS[one.context]) for one in self.inputs]
+        pairs = [
+            (number[self._measure_of(statistic)], _CONTEXTS[statistic.context])
+            for statistic in self.inputs
+        ]
         return np.array(pairs, np.int64).reshape(-1, 2)
 
-    def _measure_of(self, one: Statistic) -> tuple[int, int, int, int]:
+    def _measure_of(self, statistic: Statistic) -> tuple[int, int, int, int]:
         ordered = [*self._plain, *(c for c in self.counted if c.after)]
         outcomes = (VIEW, *self.labels)
-        if one.measure == "mean":
-            outcome = len(outcomes) + self.numbers.index(one.outcome)
+        if statistic.measure == "mean":
+            outcome = len(outcomes) + self.numbers.index(statistic.outcome)
         else:
-            outcome = outcomes.index(one.outcome or VIEW)
+            outcome = outcomes.index(statistic.outcome or VIEW)
         return (
-            1 + ordered.index(one.of) if one.of.of else 0,
-            _MEASURES[one.measure],
+            1 + ordered.index(statistic.of) if statistic.of.of else 0,
+            _MEASURES[statistic.measure],
             outcome,
-            self.windows_s.index(one.window_s) if one.window_s else 0,
+            self.windows_s.index(statistic.window_s) if statistic.window_s else 0,
         )
 
 

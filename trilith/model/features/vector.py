@@ -120,9 +120,9 @@ class Vector(_VectorFeature):
 def _split(column: Column, size: int, missing: tuple[str, ...]) -> Lists:
     """Convert a column in any supported vector format to a list of values per row."""
     given: Any = plain(column)
-    if pt.is_struct(given.type) and {one.name for one in given.type} == _SPARK_VECTOR:
+    if pt.is_struct(given.type) and {field.name for field in given.type} == _SPARK_VECTOR:
         given = pa.array(
-            [_of_spark(one, size) for one in given.to_pylist()], pa.list_(pa.float64())
+            [_of_spark(value, size) for value in given.to_pylist()], pa.list_(pa.float64())
         )
     if is_list(given.type) and is_list(given.type.value_type):
         # An encoder returns a batch of one vector. A larger batch becomes [null], which is rejected.
@@ -218,12 +218,12 @@ class EncodedText(_VectorFeature):
         """Return the settings for the fingerprint, with the encoder's configuration as a checksum."""
         kept = ["name", "column", "encoder", "size", "attribute_of"]
         kept += [] if self.is_legacy else ["checksum"]
-        return {name: one for name, one in DenseFeature.identity(self).items() if name in kept}
+        return {name: value for name, value in DenseFeature.identity(self).items() if name in kept}
 
     def meaning(self) -> dict[str, str]:
         pin = {"commit": self.commit, "checksum": self.checksum}
         pin["pooling"] = "mean" if self.is_legacy else "declared"
-        return DenseFeature.meaning(self) | {name: one for name, one in pin.items() if one}
+        return DenseFeature.meaning(self) | {name: value for name, value in pin.items() if value}
 
     def pinned(self, stored: Mapping[str, str] | None) -> Self:
         """Return the feature with its encoder pinned to one version.
@@ -339,12 +339,16 @@ class StoredVectors(AttributeEnricher):
 
     @classmethod
     def of(cls, spec: FeatureSpec, *, expires: bool) -> Self:
-        found = tuple(one for one in spec.dense if one.is_vector and one.attribute_of)
-        return cls(found, tuple(spec.layout.spans[one.name].start for one in found), expires)
+        found = tuple(
+            feature for feature in spec.dense if feature.is_vector and feature.attribute_of
+        )
+        return cls(
+            found, tuple(spec.layout.spans[feature.name].start for feature in found), expires
+        )
 
     @property
     def width(self) -> int:
-        return 1 + max(one.size for one in self.features) + ORDER_WORDS
+        return 1 + max(feature.size for feature in self.features) + ORDER_WORDS
 
     def fill(self, examples: Examples, keys: Keys, rows: F32, pull: Pull) -> Enriched:
         del pull
@@ -359,24 +363,24 @@ class StoredVectors(AttributeEnricher):
         return Enriched(keys.fids, rows, updates)
 
     def logged(self, batch: Batch) -> Mapping[str, Column]:
-        each = zip(self.features, self._within(batch.dense), strict=True)
+        pairs = zip(self.features, self._within(batch.dense), strict=True)
         ends = np.arange(batch.size + 1)
         return {
-            served_column(one): Lists(ends * one.size, pa.array(vectors.flatten())).column
-            for one, vectors in each
+            served_column(feature): Lists(ends * feature.size, pa.array(vectors.flatten())).column
+            for feature, vectors in pairs
         }
 
     def as_served(self, batch: Batch, rows: InputRows) -> Batch:
         dense = batch.dense.copy()
-        for one, vectors in zip(self.features, self._within(dense), strict=True):
-            name = served_column(one)
+        for feature, vectors in zip(self.features, self._within(dense), strict=True):
+            name = served_column(feature)
             if rows.says(name):
-                served = Vector(one.name, name, one.size, unit_length=False).given(rows)
+                served = Vector(feature.name, name, feature.size, unit_length=False).given(rows)
                 np.copyto(vectors, served, where=~np.isnan(served))
             vectors[np.isnan(vectors[:, 0])] = 0
         return replace(batch, dense=dense)
 
     def _within(self, dense: F32) -> list[F32]:
         """Return a view of each vector feature's columns in the dense input matrix."""
-        each = zip(self.features, self.begins, strict=True)
-        return [dense[:, begin : begin + one.size] for one, begin in each]
+        pairs = zip(self.features, self.begins, strict=True)
+        return [dense[:, begin : begin + feature.size] for feature, begin in pairs]

@@ -76,9 +76,9 @@ def _codegen(rows: int, columns: int) -> Any:
             weights = builder.load(vector(context, builder, kinds[6], panel, weights_at), align=4)
             for i, total in enumerate(sums):
                 at = builder.add(x_at, builder.add(builder.mul(x_width, many(i)), loop.index))
-                one = builder.load(address_of(context, builder, kinds[0], x, at))
-                one = splat(builder, one, columns)
-                builder.store(builder.call(muladd, [one, weights, builder.load(total)]), total)
+                factor = builder.load(address_of(context, builder, kinds[0], x, at))
+                factor = splat(builder, factor, columns)
+                builder.store(builder.call(muladd, [factor, weights, builder.load(total)]), total)
         least = splat(builder, floor, columns)
         for i, total in enumerate(sums):
             found = builder.load(total)

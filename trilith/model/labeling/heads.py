@@ -105,8 +105,8 @@ class HeadsLoss(Loss):
         return scores
 
     def by_score(self, errors: F32, known: F32) -> F32:
-        each = zip(self._heads, errors.T, known, strict=True)
-        return _columns([head.loss.by_score(own, seen) for head, own, seen in each])
+        per_head = zip(self._heads, errors.T, known, strict=True)
+        return _columns([head.loss.by_score(own, seen) for head, own, seen in per_head])
 
 
 class OneHead:
@@ -154,5 +154,5 @@ class HeadLabels:
         return found
 
 
-def _columns(each: Sequence[F32]) -> F32:
-    return np.ascontiguousarray(np.stack(each, axis=1), np.float32)
+def _columns(arrays: Sequence[F32]) -> F32:
+    return np.ascontiguousarray(np.stack(arrays, axis=1), np.float32)

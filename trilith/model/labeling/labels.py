@@ -186,9 +186,11 @@ def binary_labels(column: Column, positive_if: str | None = None) -> tuple[F64, 
 def _classes(rows: InputRows, column: str, encoding: str) -> list[Bool]:
     """Return the masks of a column's negative and positive values in an encoding."""
     if encoding not in _WORDS:
-        return [rows.numbers(_FEATURE, column).values == int(each) for each in encoding.split("/")]
+        return [
+            rows.numbers(_FEATURE, column).values == int(value) for value in encoding.split("/")
+        ]
     words: Any = pc.call_function("utf8_lower", [trimmed(texts(rows.scalars(_FEATURE, column))[0])])
-    return [np.asarray(pc.is_in(words, pa.array([each]))) for each in encoding.split("/")]
+    return [np.asarray(pc.is_in(words, pa.array([value]))) for value in encoding.split("/")]
 
 
 def _parsed(text: str) -> _Rule:

@@ -31,7 +31,7 @@ class AttentionPooling:
         self._field = field
         self._target = field.target or ""
         self._width, self._lead, self._dim = width, lead, width - lead
-        self._variables = [f"{field.name}.attention.{one}" for one in ("weight", "places", "out")]
+        self._variables = [f"{field.name}.attention.{part}" for part in ("weight", "places", "out")]
         self._scratch = Scratch()
 
     def dense_shapes(self) -> dict[str, DenseShape]:

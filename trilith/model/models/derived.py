@@ -104,8 +104,8 @@ class DerivedModel:
 
     def dense_shapes(self) -> Mapping[str, DenseShape]:
         shapes = dict(self.inner.dense_shapes())
-        for one in self._derivations:
-            shapes |= one.dense_shapes()
+        for derivation in self._derivations:
+            shapes |= derivation.dense_shapes()
         return shapes
 
     def forward(self, inputs: Inputs) -> F32:
@@ -118,18 +118,21 @@ class DerivedModel:
 
     def graph(self, given: GraphInputs) -> Value:
         lead = np.array([0, self.leading_zeros, 0, 0])
-        rows = {one.name: one.graph(given).then("Pad", lead) for one in self._derivations}
+        rows = {
+            derivation.name: derivation.graph(given).then("Pad", lead)
+            for derivation in self._derivations
+        }
         return given._replace(rows={**given.rows, **rows}).through(self.inner)
 
     def _derived(self, inputs: Inputs) -> Inputs:
         """Return the inputs with an extra table that holds the attention-pooled and projected embeddings."""
-        names, n = [one.name for one in self._derivations], inputs.batch.size
+        names, n = [derivation.name for derivation in self._derivations], inputs.batch.size
         rows = np.zeros((len(names), n, self.row_width), np.float32)
-        for one, own in zip(self._derivations, rows, strict=True):
-            one.forward(inputs, own)
-        each = np.arange(len(names) * n)
-        inverse = dict(zip(names, each.reshape(len(names), n), strict=True))
-        lookup = Lookup(each.view(np.uint64), np.ones(len(each), np.uint32), inverse, each)
+        for derivation, own in zip(self._derivations, rows, strict=True):
+            derivation.forward(inputs, own)
+        indexes = np.arange(len(names) * n)
+        inverse = dict(zip(names, indexes.reshape(len(names), n), strict=True))
+        lookup = Lookup(indexes.view(np.uint64), np.ones(len(indexes), np.uint32), inverse, indexes)
         return Inputs(
             inputs.batch,
             {**inputs.lookups, _TABLE: lookup},
@@ -142,8 +145,8 @@ class DerivedModel:
         """Backpropagate the gradients of derived rows to the variables and rows they were computed from."""
         tables, dense, n = dict(found.rows), dict(found.dense), inputs.batch.size
         drows = tables.pop(_TABLE).reshape(len(self._derivations), n, self.row_width)
-        for one, own in zip(self._derivations, drows, strict=True):
-            summed = one.backward(inputs, own, tables)
+        for derivation, own in zip(self._derivations, drows, strict=True):
+            summed = derivation.backward(inputs, own, tables)
             dense |= {name: grad / np.float32(max(n, 1)) for name, grad in summed.items()}
         return Gradients(tables, dense)
 
@@ -172,10 +175,10 @@ class DerivedLayers(DerivedModel):
         plain = np.empty((n, self._plain.width), np.float32)
         self._plain.forward(inputs, np.zeros(n, np.float32), plain)
         others = np.einsum("nfd->nd", plain.reshape(n, -1, self._dim))
-        each = inputs.rows[_TABLE].reshape(-1, n, self.row_width)[:, :, 1:]
-        derived = each.sum(axis=0)
-        beside = derived - each
-        pairs = np.einsum("fnd,fnd->n", each, others + np.float32(0.5) * beside)
+        vectors = inputs.rows[_TABLE].reshape(-1, n, self.row_width)[:, :, 1:]
+        derived = vectors.sum(axis=0)
+        beside = derived - vectors
+        pairs = np.einsum("fnd,fnd->n", vectors, others + np.float32(0.5) * beside)
         self._paired.put(inputs, (derived, others + beside))
         return found._replace(layers=found.layers + pairs)
 

@@ -77,15 +77,15 @@ class MultiHeadDeepFm:
         n, fields, heads = inputs.batch.size, len(self._layout.fields), len(self._heads)
         rows = self._scratch.matrix("rows", n, self._embedding.width)
         self._embedding.forward(inputs, np.zeros(n, np.float32), rows)
-        each = rows.reshape(n, fields, self.row_width)
-        vectors = each[:, :, heads:]
+        field_rows = rows.reshape(n, fields, self.row_width)
+        vectors = field_rows[:, :, heads:]
         x = self._scratch.matrix("x", n, fields * self._dim + self._layout.dense_width)
         x[:, : fields * self._dim] = vectors.reshape(n, -1)
         x[:, fields * self._dim :] = inputs.batch.dense
         sums = vectors.sum(axis=1)
         pairs = np.float32(0.5) * (sums * sums - np.square(vectors).sum(axis=1))
         bottoms = [mlp.forward(x, inputs) for mlp in self._mlps]
-        logits: F32 = each[:, :, :heads].sum(axis=1)
+        logits: F32 = field_rows[:, :, :heads].sum(axis=1)
         gates: list[F32] = []
         for number, head in enumerate(self._heads):
             own = linear_logits(inputs.dense[f"{head}.{LINEAR}"], inputs.batch.dense)
@@ -151,11 +151,11 @@ class MultiHeadDeepFm:
         for mlp, dbottom in zip(self._mlps, dbottoms, strict=True):
             dx += mlp.backward(dbottom, inputs, grads)
         drows = self._scratch.matrix("drows", n, self._embedding.width)
-        each = drows.reshape(n, fields, self.row_width)
-        each[:, :, :heads] = means[:, None, :]
+        field_grads = drows.reshape(n, fields, self.row_width)
+        field_grads[:, :, :heads] = means[:, None, :]
         vectors = x[:, : fields * self._dim].reshape(n, fields, self._dim)
-        each[:, :, heads:] = dx[:, : fields * self._dim].reshape(n, fields, self._dim)
-        each[:, :, heads:] += dpairs[:, None, :] * (sums[:, None, :] - vectors)
+        field_grads[:, :, heads:] = dx[:, : fields * self._dim].reshape(n, fields, self._dim)
+        field_grads[:, :, heads:] += dpairs[:, None, :] * (sums[:, None, :] - vectors)
         nothing = np.zeros(n, np.float32)
         # Dense gradients are means, but row gradients are sums.
         return Gradients(self._embedding.backward(inputs, nothing, drows, scale=n), grads)

@@ -96,10 +96,10 @@ class ModelOptions:
 
             derived = DerivedLayers if self.by_example and not heads else DerivedModel
             return derived(layout, lambda within: self._built(within, heads))
-        for one in layout.fields:
-            if one.is_attended:
+        for member in layout.fields:
+            if member.is_attended:
                 problem = (
-                    f"{one.name} uses pooling: attention, which only fm, deepfm and dcn support"
+                    f"{member.name} uses pooling: attention, which only fm, deepfm and dcn support"
                 )
                 raise ModelOptionsError(self.kind, [problem])
         return self._built(layout, heads)

@@ -55,10 +55,16 @@ class ModuleModel:
         self._use_threads(1)
         self._spec = checked_spec(spec)
         self._module = self._spec.make()
-        self._parameters = {f"module.{name}": one for name, one in self._module.named_parameters()}
-        self._initial = {name: _array(one).copy() for name, one in self._parameters.items()}
-        self._buffers = {n: _array(one).copy() for n, one in saved_buffers(self._module).items()}
-        self._size = sum(one.size for one in self._initial.values())
+        self._parameters = {
+            f"module.{name}": parameter for name, parameter in self._module.named_parameters()
+        }
+        self._initial = {
+            name: _array(parameter).copy() for name, parameter in self._parameters.items()
+        }
+        self._buffers = {
+            n: _array(buffer).copy() for n, buffer in saved_buffers(self._module).items()
+        }
+        self._size = sum(array.size for array in self._initial.values())
         self._processors = available_cpus()
         self._device: str | None = None
         self._runtime: Runtime | None = None
@@ -70,13 +76,13 @@ class ModuleModel:
     def dense_shapes(self) -> Mapping[str, DenseShape]:
         """Return the dense variable shapes for the PyTorch module's parameters and buffers."""
         shapes = {
-            name: DenseShape(one.shape or (1,), initial=one)
-            for name, one in self._initial.items()
-            if one.size
+            name: DenseShape(array.shape or (1,), initial=array)
+            for name, array in self._initial.items()
+            if array.size
         }
-        for name, one in self._buffers.items():
-            latest = RunningMean(group=1 + one.size, horizon=1.0)
-            shapes[BUFFER + name] = DenseShape((1 + one.size,), optimizer=latest)
+        for name, buffer in self._buffers.items():
+            latest = RunningMean(group=1 + buffer.size, horizon=1.0)
+            shapes[BUFFER + name] = DenseShape((1 + buffer.size,), optimizer=latest)
         return shapes
 
     def prepare_to_serve(self) -> None:
@@ -97,7 +103,11 @@ class ModuleModel:
 
     def backward(self, dlogits: F32) -> Gradients:
         inputs, (leaves, logits) = self._pending.take()
-        moved = {n: one for n, one in self._parameters.items() if one.requires_grad and one.numel()}
+        moved = {
+            n: parameter
+            for n, parameter in self._parameters.items()
+            if parameter.requires_grad and parameter.numel()
+        }
         with self._spec.blamed("has no gradient"):
             found = self._torch.autograd.grad(
                 logits,
@@ -105,7 +115,7 @@ class ModuleModel:
                 self._tensor(dlogits).reshape(logits.shape),
                 materialize_grads=True,
             )
-        dids, dlinear, *dhistories = (for_kernel(_array(one)) for one in found[: len(leaves)])
+        dids, dlinear, *dhistories = (for_kernel(_array(grad)) for grad in found[: len(leaves)])
         rows = self._embedding.backward(inputs, dlinear, dids)
         for field, padded in zip(self._spec.histories, dhistories, strict=True):
             places = for_kernel(inputs.lookups[field.table].inverse[field.name])
@@ -114,8 +124,8 @@ class ModuleModel:
             scatter(none, entries, np.float32(1), first, places, self.row_width, 1, out)
         mean = np.float32(1 / len(dlogits))
         dense = {
-            name: np.ascontiguousarray(_array(one.to_dense()) * mean)
-            for name, one in zip(moved, found[len(leaves) :], strict=True)
+            name: np.ascontiguousarray(_array(grad.to_dense()) * mean)
+            for name, grad in zip(moved, found[len(leaves) :], strict=True)
         }
         for name in self._buffers:
             now = _array(self._module.get_buffer(name))
@@ -194,8 +204,10 @@ class ModuleModel:
 
     def _state(self, dense: Mapping[str, F32]) -> list[Any]:
         """Return the values of all parameters, followed by all buffers."""
-        each = self._initial.items()
-        parameters = [dense[name].reshape(one.shape) if one.size else one for name, one in each]
+        initial = self._initial.items()
+        parameters = [
+            dense[name].reshape(array.shape) if array.size else array for name, array in initial
+        ]
         return parameters + [self._buffer(name, dense) for name in self._buffers]
 
     def _buffer(self, name: str, dense: Mapping[str, F32]) -> Any:
@@ -207,8 +219,8 @@ class ModuleModel:
             self._module.train(training)
         own = [*self._parameters.values(), *map(self._module.get_buffer, self._buffers)]
         with self._torch.no_grad():
-            for one, values in zip(own, state, strict=True):
-                one.copy_(self._torch.from_numpy(for_kernel(values)))
+            for tensor, values in zip(own, state, strict=True):
+                tensor.copy_(self._torch.from_numpy(for_kernel(values)))
 
     def _tensor(self, array: Any) -> Any:
         return self._torch.from_numpy(for_kernel(array)).to(self._device or "cpu")

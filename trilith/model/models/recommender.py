@@ -114,17 +114,27 @@ class RecommenderModel(ModelOptions):
         sizes = self.neighbors, self.history
         spans = {name: (own.start, own.stop) for name, own in layout.spans.items()}
         attributes, numbers = list[ItemAttribute](), list[ItemAttribute]()
-        for one in layout.attributes:
+        for attribute in layout.attributes:
             found = ItemAttribute(
-                one.name, int(attribute_key_of(one)[1]), one.has_many, spans.get(one.name)
+                attribute.name,
+                int(attribute_key_of(attribute)[1]),
+                attribute.has_many,
+                spans.get(attribute.name),
             )
-            (attributes if one.name in slots or one.is_vector else numbers).append(found)
+            (attributes if attribute.name in slots or attribute.is_vector else numbers).append(
+                found
+            )
         ids, guest = (slots[self.user], slots[self.item]), slots.get(self.guest or "")
-        hides = any(one < 0 for one in (self.weights or {}).values())
+        hides = any(weight < 0 for weight in (self.weights or {}).values())
         state = RecommenderState(*ids, self.repeats, *sizes, guest, tuple(attributes), hides)
         if layout.selection is None:
             return state
-        described = {self.user, self.item, self.guest, *(one.name for one in attributes)}
+        described = {
+            self.user,
+            self.item,
+            self.guest,
+            *(attribute.name for attribute in attributes),
+        }
         return replace(
             state,
             selection=layout.selection,

@@ -32,7 +32,7 @@ _KINDS: Sequence[type[ModelOptions]] = (
     PyTorchModel,
     CountingModel,
 )
-MODELS: Mapping[str, type[ModelOptions]] = MappingProxyType({one.name(): one for one in _KINDS})
+MODELS: Mapping[str, type[ModelOptions]] = MappingProxyType({cls.name(): cls for cls in _KINDS})
 
 
 def build_model(
@@ -58,7 +58,7 @@ def build_model(
     except ValidationError as error:
         settings: Any = parser
         known = (
-            ", ".join(one.name for one in fields(settings) if "description" in one.metadata)
+            ", ".join(field.name for field in fields(settings) if "description" in field.metadata)
             or "none"
         )
         problems = [

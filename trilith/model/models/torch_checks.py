@@ -33,9 +33,11 @@ def checked_spec(spec: ModuleSpec) -> ModuleSpec:
     with seeded(0), torch.enable_grad():
         module = spec.make()
         with torch.no_grad():
-            for one in module.parameters():
-                if not one.any():  # a layer that starts at zero would hide the layers below it
-                    one.uniform_(0, 0.1)
+            for parameter in module.parameters():
+                if (
+                    not parameter.any()
+                ):  # a layer that starts at zero would hide the layers below it
+                    parameter.uniform_(0, 0.1)
         trial = _Trial(spec, module)
         trial.check_zeros()
         trial.check_histories()
@@ -49,13 +51,13 @@ class _Trial:
 
     def __init__(self, spec: ModuleSpec, module: Any) -> None:
         self.spec, self._module, self._torch = spec, module, import_torch()
-        self._initial = {name: one.clone() for name, one in saved_buffers(module).items()}
+        self._initial = {name: buffer.clone() for name, buffer in saved_buffers(module).items()}
 
     def check_zeros(self) -> None:
         """Check that the module's output is finite for all-zero inputs, such as padding or unknown IDs."""
         padded = self.spec.synthetic(_EXAMPLES, empty=())
         if not self._is_finite(padded):
-            filled = [np.where(one == 0, np.ones_like(one), one) for one in padded]
+            filled = [np.where(array == 0, np.ones_like(array), array) for array in padded]
             if self._is_finite(filled):
                 raise self.spec.error(
                     "returns NaN or infinity for the zeros that pad a history. Use F.normalize, or add an epsilon to the divisor"
@@ -92,7 +94,7 @@ class _Trial:
                 "dropout, and keep no state between calls"
             )
         for rows in ([0], [1], [3, 2], [*range(_EXAMPLES)][:0:-1]):
-            if not _agree(together[rows], self._predicted([one[rows] for one in arrays])):
+            if not _agree(together[rows], self._predicted([array[rows] for array in arrays])):
                 raise self.spec.error(
                     "returns a logit that depends on the other examples of the batch, so training, serving and scoring would "
                     "disagree. Dimension 0 is the batch: set batch_first=True in attention, Transformer and recurrent layers, "
@@ -106,13 +108,13 @@ class _Trial:
             self._reset(training=True)
             with seeded(0), streaming_batch_norm(n) as mode:
                 self.spec.logits(self._module, self._tensors(self.spec.synthetic(n)))
-            each = saved_buffers(self._module).items()
+            buffers = saved_buffers(self._module).items()
             handled = {*map(id, mode.updated)}
             states.append(
                 {
-                    name: one.numpy(force=True).tobytes()
-                    for name, one in each
-                    if id(one) not in handled
+                    name: buffer.numpy(force=True).tobytes()
+                    for name, buffer in buffers
+                    if id(buffer) not in handled
                 }
             )
         if own := [name for name, values in states[0].items() if values != states[1].get(name)]:
@@ -127,7 +129,7 @@ class _Trial:
     def _problem(self, empty: Collection[str], *, expects_finite: bool) -> str | None:
         """Describe how the module fails when the given histories are empty, or return None if it works."""
         some = self.spec.synthetic(_EXAMPLES, empty=empty)
-        for arrays in (some, [one[[0, 0]] for one in some]):
+        for arrays in (some, [array[[0, 0]] for array in some]):
             try:
                 if not self._is_finite(arrays) and expects_finite:
                     return "returns NaN or infinity as a logit or gradient"
@@ -141,12 +143,12 @@ class _Trial:
         self._reset(training=True)
         tensors = self._tensors(arrays)
         leaves = self.spec.leaves(tensors)
-        leaves += [one for one in self._module.parameters() if one.requires_grad]
+        leaves += [parameter for parameter in self._module.parameters() if parameter.requires_grad]
         with streaming_batch_norm(len(predicted)):
             logits = self.spec.logits(self._module, tensors)
         with self.spec.blamed("has no gradient"):
             found = self._torch.autograd.grad(logits.sum(), leaves, materialize_grads=True)
-        return all(one.to_dense().isfinite().all() for one in (predicted, logits, *found))
+        return all(tensor.to_dense().isfinite().all() for tensor in (predicted, logits, *found))
 
     def _predicted(self, arrays: list[Any]) -> Any:
         self._reset(training=False)
@@ -159,10 +161,10 @@ class _Trial:
             self._module.get_buffer(name).detach().copy_(values)
 
     def _tensors(self, arrays: list[Any]) -> list[Any]:
-        return [self._torch.tensor(one) for one in arrays]
+        return [self._torch.tensor(array) for array in arrays]
 
 
 def _agree(first: Any, second: Any) -> bool:
-    one, other = first.numpy(force=True), second.numpy(force=True)
-    largest = np.abs(one[np.isfinite(one)]).max(initial=0)
-    return np.allclose(one, other, rtol=0, atol=_TOLERANCE * (1 + largest), equal_nan=True)
+    left, other = first.numpy(force=True), second.numpy(force=True)
+    largest = np.abs(left[np.isfinite(left)]).max(initial=0)
+    return np.allclose(left, other, rtol=0, atol=_TOLERANCE * (1 + largest), equal_nan=True)

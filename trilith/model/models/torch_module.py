@@ -157,15 +157,15 @@ class ModuleSpec:
     @staticmethod
     def leaves(tensors: Sequence[Any]) -> list[Any]:
         """Enable gradients for the input tensors that come from embeddings, and return those tensors."""
-        return [one.requires_grad_() for one in (*tensors[:2], *tensors[3::2])]
+        return [tensor.requires_grad_() for tensor in (*tensors[:2], *tensors[3::2])]
 
     def logits(self, module: Any, tensors: Sequence[Any]) -> Any:
         """Run the module and return its logits, [n, labels]. Raises ModelOptionsError."""
         torch, size = import_torch(), len(tensors[0])
         if size == 1:  # squeeze() would remove the batch dimension
-            tensors = [torch.cat([one, one]) for one in tensors]
+            tensors = [torch.cat([tensor, tensor]) for tensor in tensors]
         # The module may write into its inputs, which autograd forbids for a leaf.
-        tensors = [one.clone() if one.requires_grad else one for one in tensors]
+        tensors = [tensor.clone() if tensor.requires_grad else tensor for tensor in tensors]
         with self.blamed("failed"):
             found, n = module(self.inputs(tensors)), len(tensors[0])
         shape = [*found.shape] if torch.is_tensor(found) else type(found).__name__
@@ -215,4 +215,6 @@ class ModuleSpec:
 def saved_buffers(module: Any) -> dict[str, Any]:
     """Return a module's non-empty persistent buffers by name, such as batch norm statistics."""
     saved = module.state_dict()
-    return {name: one for name, one in module.named_buffers() if name in saved and one.numel()}
+    return {
+        name: buffer for name, buffer in module.named_buffers() if name in saved and buffer.numel()
+    }

@@ -46,7 +46,9 @@ class Runtime:
 
     def __init__(self, graph: bytes) -> None:
         self._session = session_of(graph, "torch")
-        self._read = {one.name: int(one.name.split("_")[1]) for one in self._session.get_inputs()}
+        self._read = {
+            node.name: int(node.name.split("_")[1]) for node in self._session.get_inputs()
+        }
 
     def __call__(self, values: Sequence[Any]) -> Any:
         """Run the ONNX model on the module's inputs, parameters and buffers, and return logits [n, labels]."""
@@ -102,10 +104,10 @@ def exported(spec: ModuleSpec) -> bytes:
 def _answers_alike(spec: ModuleSpec, runtime: Runtime) -> bool:
     """Check that the export matches the module loaded in this process, at batch sizes that were not traced."""
     torch, module, rng = import_torch(), spec.make(), np.random.default_rng(0)
-    weights = [one.detach().numpy() for one in module.parameters()]
-    for one in weights:  # a layer that starts at zero would hide the layers below it
-        one += rng.normal(0, 0.05, one.shape)
-    weights += [one.numpy() for one in saved_buffers(module).values()]
+    weights = [parameter.detach().numpy() for parameter in module.parameters()]
+    for array in weights:  # a layer that starts at zero would hide the layers below it
+        array += rng.normal(0, 0.05, array.shape)
+    weights += [buffer.numpy() for buffer in saved_buffers(module).values()]
     for arrays in map(spec.synthetic, (1, 12)):
         found = runtime(arrays + weights)
         expected = spec.logits(module, [*map(torch.from_numpy, arrays)]).detach().numpy()
@@ -154,7 +156,7 @@ def _export(spec: ModuleSpec) -> bytes:
             found = torch.func.functional_call(module, own, (spec.inputs(values[: len(given)]),))
             return found.reshape(-1, spec.labels).float()
 
-    weights = [one.detach().clone() for one in state.values()]
+    weights = [tensor.detach().clone() for tensor in state.values()]
     program = torch.onnx.export(
         Stateless().eval(),
         (given + weights,),

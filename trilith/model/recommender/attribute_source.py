@@ -56,18 +56,18 @@ class SharedAttributes(ValueSource):
 
     def __init__(self, state: RecommenderState) -> None:
         super().__init__(state)
-        self._attributes = [one for one in state.attributes if one.span is None]
+        self._attributes = [attribute for attribute in state.attributes if attribute.span is None]
         self.inputs = tuple(
-            Input(f"overlap with {span}\t{one.name}", 0.03, -3, 2, is_optional=True)
-            for one in self._attributes
+            Input(f"overlap with {span}\t{attribute.name}", 0.03, -3, 2, is_optional=True)
+            for attribute in self._attributes
             for span in SPANS
         )
 
     def updates(self, events: Events, pull: Pull) -> Mapping[str, StateUpdate]:
         values = []
-        for one in self._attributes:
-            own = known_values(events.batch.columns[one.name].take(events.latest))
-            values.append((one, owners_of(own), identities(own.fids)))
+        for attribute in self._attributes:
+            own = known_values(events.batch.columns[attribute.name].take(events.latest))
+            values.append((attribute, owners_of(own), identities(own.fids)))
         return self._entries(events, values, pull)
 
     def propose(
@@ -77,7 +77,7 @@ class SharedAttributes(ValueSource):
         owners, ages = np.nonzero(requests.items[:, :_LATEST_ITEMS] >= 0)
         items, places = np.unique(requests.items[owners, ages], return_inverse=True)
         tastes, liked = [], []
-        for one, stored in zip(self._attributes, self._stored(items, pull), strict=True):
+        for attribute, stored in zip(self._attributes, self._stored(items, pull), strict=True):
             values, numbers = np.unique(identities(stored.fids), return_inverse=True)
             own = FidColumn(numbers.view(np.uint64), stored.offsets).take(places)
             at = owners_of(own)
@@ -86,7 +86,9 @@ class SharedAttributes(ValueSource):
             added = weights[:, owners[at], ages[at]] / np.sqrt(own.lengths[at])
             sums = np.array([np.bincount(groups, row, len(cells)) for row in added], np.float32)
             tastes.append(_Tastes(values, cells, sums, ages[at[first]]))
-            liked.append(Liked(one, owners[at[first]], values[cells % len(values)], sums[RECENT]))
+            liked.append(
+                Liked(attribute, owners[at[first]], values[cells % len(values)], sums[RECENT])
+            )
         self._offer(liked, k, pool, pull)
         return tastes, pull
 
@@ -120,7 +122,7 @@ class SharedAttributes(ValueSource):
 
     def _stored(self, items: I64, pull: Pull) -> list[FidColumn]:
         """Return the distinct stored values of some items, for each attribute."""
-        return [stored_values(self.state, one, items, pull) for one in self._attributes]
+        return [stored_values(self.state, attribute, items, pull) for attribute in self._attributes]
 
 
 def stored_values(

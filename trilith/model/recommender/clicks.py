@@ -49,17 +49,17 @@ class ClickModel:
     """The inputs, logits and training examples of a feed. Impressions log the inputs in the packed `column`."""
 
     def __init__(self, sources: Sequence[CandidateSource]) -> None:
-        ranked = [one for source in sources for one in source.inputs]
+        ranked = [feature for source in sources for feature in source.inputs]
         inputs = [
             *_OWN,
-            *(ClickInput(one.name.replace("\t", ": ")) for one in ranked),
-            *(one for source in sources for one in source.click_inputs),
+            *(ClickInput(feature.name.replace("\t", ": ")) for feature in ranked),
+            *(feature for source in sources for feature in source.click_inputs),
         ]
-        self.names = tuple(f"feed: {one.name}" for one in inputs)
+        self.names = tuple(f"feed: {feature.name}" for feature in inputs)
         self.column = packed_name(self.names)
-        self._weights = np.array([one.weight for one in inputs], np.float32)
+        self._weights = np.array([feature.weight for feature in inputs], np.float32)
         self._columns = np.arange(len(inputs))
-        self._summed = np.array([_SUMMED.get(one.name, 0) for one in ranked], np.float32)
+        self._summed = np.array([_SUMMED.get(feature.name, 0) for feature in ranked], np.float32)
 
     def dense_shape(self) -> DenseShape:
         optimizer = StackedRegression(len(self.names), tuple(self._columns.tolist()), _STUMPS)

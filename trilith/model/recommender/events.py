@@ -79,9 +79,13 @@ class EventWeights(LabelSpec):
         if has_label.any():
             labels = self.click.extract(aside := rows.aside())
             # More strings mean a missing number than a missing ID, such as NA.
-            has_label[[at for at, one in aside.rejections.items() if one.is_missing]] = False
+            has_label[
+                [at for at, rejection in aside.rejections.items() if rejection.is_missing]
+            ] = False
             found[has_label] = labels[has_label]
-            rows.rejections |= {at: one for at, one in aside.rejections.items() if has_label[at]}
+            rows.rejections |= {
+                at: rejection for at, rejection in aside.rejections.items() if has_label[at]
+            }
         if rows.says(POSITION_COLUMN):
             # Without this check, the impressions of a misspelled label would all count as positive events.
             has_position = ~rows.numbers(POSITION_COLUMN, POSITION_COLUMN).missing

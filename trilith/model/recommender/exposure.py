@@ -157,7 +157,7 @@ class Exposure:
         """Return the exposure of a model with embeddings, or None if its job has no selection rules."""
         if (rules := spec.selection) is None:
             return None
-        slots = {one.name: one.slot for one in spec.with_fids}
+        slots = {feature.name: feature.slot for feature in spec.with_fids}
         users = () if rules.user is None else (slots[rules.user],)
         return cls(rules, slots[str(spec.recommended)], users, keeps_clicks=True)
 
@@ -241,7 +241,10 @@ class Exposure:
             draws = (xxh3_64_intdigest(seed.to_bytes(8), power) / 2**64 for power in _POWERS)
             keys += [
                 last,
-                *(int(last * (1 - one**power)) for one, power in zip(draws, _POWERS, strict=True)),
+                *(
+                    int(last * (1 - draw**power))
+                    for draw, power in zip(draws, _POWERS, strict=True)
+                ),
             ]
         rows = doubles(pull({ARRIVALS: self._page_keys(np.array(keys))})[ARRIVALS])
         return rows[:, ::2].astype(np.int64).reshape(len(seeds), -1) - 1

@@ -215,17 +215,19 @@ class Affinities(FeedSource):
     name = "affinities"
 
     def _click_inputs(self) -> Iterator[ClickInput]:
-        self._attributes = [one for one in self.state.attributes if one.span is None]
-        names = [one.name for one in self._attributes]
+        self._attributes = [
+            attribute for attribute in self.state.attributes if attribute.span is None
+        ]
+        names = [attribute.name for attribute in self._attributes]
         for context in ("", *self.state.contexts):
             among = f" by {context}" if context else ""
             for name in ("the item", *names) if context else names:
                 yield ClickInput(f"click rate of {name}{among}", 0.3)
-        yield from (ClickInput(f"value of {one.name}") for one in self.state.numbers)
+        yield from (ClickInput(f"value of {attribute.name}") for attribute in self.state.numbers)
 
     def _keys(self, values: Sequence[FidColumn], contexts: U64) -> list[tuple[I64, U64]]:
         """Return the rows of each input, with the example of each. `values` has the item and its attributes."""
-        salts = [0, *(one.salt for one in self._attributes)]
+        salts = [0, *(attribute.salt for attribute in self._attributes)]
         found = []
         for context in (np.zeros(len(contexts), np.uint64), *contexts.T):
             for column, salt in zip(values, salts, strict=True):
@@ -239,7 +241,9 @@ class Affinities(FeedSource):
     def feedback_updates(self, feedback: Feedback) -> Mapping[str, StateUpdate]:
         batch, shown = feedback.batch, feedback.shown
         at = np.flatnonzero((shown.views + shown.clicks > 0) & ~is_anonymous(shown.items))
-        values = [known_values(batch.columns[one.name].take(at)) for one in self._attributes]
+        values = [
+            known_values(batch.columns[attribute.name].take(at)) for attribute in self._attributes
+        ]
         rows = self._keys([FidColumn(shown.items[at]), *values], self.state.contexts_in(batch)[at])
         if not rows:
             return {}
@@ -248,22 +252,25 @@ class Affinities(FeedSource):
 
     def describe(self, requests: Requests, listed: Listed, proposed: Pull, out: F32) -> Support:
         pull, state, rates = proposed, self.state, len(out) - len(self.state.numbers)
-        for row, one in zip(out[rates:], state.numbers, strict=True):
-            stored = pull({Attributes.table: state.item_fids(listed.distinct ^ one.salt)})
+        for row, attribute in zip(out[rates:], state.numbers, strict=True):
+            stored = pull({Attributes.table: state.item_fids(listed.distinct ^ attribute.salt)})
             ticks, low, high = stored[Attributes.table].view(np.uint32)[:, :3].T
             row[:] = np.where(ticks, (high << 24 | low).view(np.float32), np.nan)[listed.places]
         if rates:
-            stored_ = (stored_values(state, one, listed.distinct, pull) for one in self._attributes)
+            stored_ = (
+                stored_values(state, attribute, listed.distinct, pull)
+                for attribute in self._attributes
+            )
             values = [FidColumn(listed.items.view(np.uint64))]
-            values += [one.take(listed.places) for one in stored_]
+            values += [column.take(listed.places) for column in stored_]
             rows = self._keys(values, _of_feed(requests).contexts[listed.requests])
             out[:rates] = self._lifts(listed, rows, len(values), pull)
         return Support(np.zeros(len(listed.items), np.float32))
 
     def _lifts(
-        self, listed: Listed, rows: list[tuple[I64, U64]], each: int, pull: Pull
+        self, listed: Listed, rows: list[tuple[I64, U64]], per_context: int, pull: Pull
     ) -> list[F64]:
-        """Return the logarithm of clicks over expected clicks for each input. Each context has `each` of them."""
+        """Return the logarithm of clicks over expected clicks for each input. Each context has `per_context` of them."""
         assert listed.outcomes is not None  # noqa: S101  # a feed reads them
         own, mean, size = listed.outcomes, listed.outcomes.mean_rate, len(listed.items)
         pulled = Outcomes.of(pull({OUTCOMES: np.concatenate([keys for _, keys in rows])})[OUTCOMES])
@@ -272,9 +279,11 @@ class Affinities(FeedSource):
         found, begin = [], 0
         for number, (owners, _) in enumerate(rows, 1):
             part = slice(begin, begin := begin + len(owners))
-            expected = pulled.views[part] * (mean if number < each else rates[number % each])
+            expected = pulled.views[part] * (
+                mean if number < per_context else rates[number % per_context]
+            )
             lifts = (pulled.clicks[part] + _GROUP_SMOOTHING) / (expected + _GROUP_SMOOTHING)
-            if number < each:
+            if number < per_context:
                 rates.append(mean * lifts)
             counts = np.maximum(np.bincount(owners, minlength=size), 1)
             found.append(np.bincount(owners, np.log(lifts), size) / counts)

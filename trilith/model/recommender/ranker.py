@@ -36,9 +36,9 @@ class Ranker:
     """
 
     def __init__(self, inputs: Sequence[Input]) -> None:
-        self._names = [one.name for one in inputs]
-        self._is_optional = np.array([False, False, *(one.is_optional for one in inputs)])
-        settings = np.array([one[1:4] for one in inputs], np.float32)
+        self._names = [feature.name for feature in inputs]
+        self._is_optional = np.array([False, False, *(feature.is_optional for feature in inputs)])
+        settings = np.array([feature[1:4] for feature in inputs], np.float32)
         self._floors, self._middles, self._scales = settings.T[:, :, None]
 
     def dense_shape(self, seed: int) -> DenseShape:

@@ -58,22 +58,22 @@ class Retrieval:
     def __init__(self, state: RecommenderState) -> None:
         self.state = state
         self.sources = [
-            one for source in SOURCES if (one := source(state)).inputs or one.click_inputs
+            built for source in SOURCES if (built := source(state)).inputs or built.click_inputs
         ]
-        inputs = [one for source in self.sources for one in source.inputs]
+        inputs = [feature for source in self.sources for feature in source.inputs]
         self.ranker = Ranker(inputs)
         self.exposure = Exposure.of_feed(state)
         self.clicks = None if self.exposure is None else ClickModel(self.sources)
         # The rows of the ranker's inputs come first.
         self._ranked = 1 + len(inputs)
-        ranked = np.cumsum([1, *(len(one.inputs) for one in self.sources)]).tolist()
+        ranked = np.cumsum([1, *(len(source.inputs) for source in self.sources)]).tolist()
         others = np.cumsum(
-            [self._ranked, *(len(one.click_inputs) for one in self.sources)]
+            [self._ranked, *(len(source.click_inputs) for source in self.sources)]
         ).tolist()
         self._width = others[-1]
         self._rows = [
-            slice(*(ranked if one.inputs else others)[at : at + 2])
-            for at, one in enumerate(self.sources)
+            slice(*(ranked if source.inputs else others)[at : at + 2])
+            for at, source in enumerate(self.sources)
         ]
         self._lookups = LookupBuilder({})
         self._all = state.named_key("all")
@@ -172,7 +172,9 @@ class Retrieval:
         if self.state.hides:
             is_kept &= ~self.are_hidden(requests.users[owners], items, pull)
         if not is_kept.all():
-            items, owners, cells, places = (one[is_kept] for one in (items, owners, cells, places))
+            items, owners, cells, places = (
+                array[is_kept] for array in (items, owners, cells, places)
+            )
         offsets = owners.searchsorted(np.arange(len(requests) + 1))
         distinct = (fids & np.uint64(IDENTITY_MASK)).astype(np.int64)
         outcomes = None if exposure is None else Outcomes.of(pulled[OUTCOMES])

@@ -77,22 +77,22 @@ class HadItems(RetrievalLog):
     @property
     def table(self) -> str:
         # The name has the length, so that a job with another length starts a new table and needs no reset.
-        return f"{HAD}-{max(one.last for one in self.histories)}"
+        return f"{HAD}-{max(history.last for history in self.histories)}"
 
     @classmethod
     def of(cls, spec: FeatureSpec) -> HadItems | None:
         """Return the log for the histories of the recommended item, or None if there are none."""
-        own = (one for one in spec.features if isinstance(one, History))
-        histories = tuple(one for one in own if one.of == spec.recommended)
+        own = (feature for feature in spec.features if isinstance(feature, History))
+        histories = tuple(history for history in own if history.of == spec.recommended)
         return cls(_item(spec), histories) if histories else None
 
     @property
     def width(self) -> int:
-        return HISTORY_HEAD + ENTRY * max(one.last for one in self.histories)
+        return HISTORY_HEAD + ENTRY * max(history.last for history in self.histories)
 
     @property
     def key_features(self) -> tuple[str, ...]:
-        return tuple(dict.fromkeys(one.by for one in self.histories))
+        return tuple(dict.fromkeys(history.by for history in self.histories))
 
     def update(self, batch: Batch, rows: I64) -> StateUpdate:
         users = np.concatenate([batch.columns[name].fids[rows] for name in self.key_features])
@@ -107,7 +107,7 @@ class HadItems(RetrievalLog):
 
     def of_user(self, batch: Batch, row: int, pull: Pull) -> U64:
         """Return the feature IDs of the items that the user of one example has had."""
-        users = np.array([batch.columns[one.by].fids[row] for one in self.histories])
+        users = np.array([batch.columns[history.by].fids[row] for history in self.histories])
         stored = np.ascontiguousarray(pull({self.table: users})[self.table])
         items = Requests.of(users, np.zeros(len(users)), stored).items
         found = np.concatenate(
@@ -168,15 +168,15 @@ class DrawnShares(RetrievalLog):
             rows[:-1, COUNTS:] * np.exp2(-ages_s[:, None] / HALF_LIVES_S) + _LEAST_COUNT
         ) / totals
         # Decayed counts with a sum of pool / 2 have the mean age of the pool. Mix the two that are nearest.
-        each = np.arange(len(totals))
-        at = np.interp(np.log(self.pool / 2), np.log(totals), each)
-        found: F32 = np.log(self.per_record * shares @ np.maximum(1 - np.abs(each - at), 0))
+        indexes = np.arange(len(totals))
+        at = np.interp(np.log(self.pool / 2), np.log(totals), indexes)
+        found: F32 = np.log(self.per_record * shares @ np.maximum(1 - np.abs(indexes - at), 0))
         return found.astype(np.float32)
 
 
 def retrieval_logs(spec: FeatureSpec) -> tuple[RetrievalLog, ...]:
     """Return the logs that a job needs for its recommendations."""
-    return tuple(one for one in (HadItems.of(spec), DrawnShares.of(spec)) if one is not None)
+    return tuple(log for log in (HadItems.of(spec), DrawnShares.of(spec)) if log is not None)
 
 
 def logged_updates(logs: tuple[RetrievalLog, ...], batch: Batch) -> dict[str, StateUpdate]:
@@ -185,9 +185,9 @@ def logged_updates(logs: tuple[RetrievalLog, ...], batch: Batch) -> dict[str, St
         return {}
     is_positive = batch.labels.reshape(batch.size, -1)[:, 0] > 0
     rows = np.flatnonzero(is_positive & ~is_anonymous(batch.columns[logs[0].item.name].fids))
-    return {one.table: one.update(batch, rows) for one in logs} if len(rows) else {}
+    return {log.table: log.update(batch, rows) for log in logs} if len(rows) else {}
 
 
 def _item(spec: FeatureSpec) -> FidFeature:
-    [item] = (one for one in spec.with_fids if one.name == spec.recommended)
+    [item] = (feature for feature in spec.with_fids if feature.name == spec.recommended)
     return item

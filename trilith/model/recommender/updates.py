@@ -78,7 +78,9 @@ def changes_of(
     keys = np.append(items, state.named_key("all").repeat(len(items)))
     updates = {ITEMS: StateUpdate(keys, np.concatenate([counted, counted]))}
     events = Events(batch, distinct, places, doubles(pulled[ITEMS]))
-    updates = joined_updates(updates, *(one.updates(events, pull) for one in retrieval.sources))
+    updates = joined_updates(
+        updates, *(source.updates(events, pull) for source in retrieval.sources)
+    )
 
     seconds = batch.event_ts_us[rows] // _US
     updates |= _logged(state, users[rows], identities[rows], seconds, weights[rows])
@@ -99,7 +101,7 @@ def changes_of(
 def joined_updates(*several: Mapping[str, StateUpdate]) -> dict[str, StateUpdate]:
     """Concatenate the entries that several updates have for each table."""
     found: dict[str, StateUpdate] = {}
-    for table, new in (one for updates in several for one in updates.items()):
+    for table, new in (entry for updates in several for entry in updates.items()):
         if (before := found.get(table)) is None:
             found[table] = new
         else:

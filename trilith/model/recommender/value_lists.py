@@ -78,7 +78,9 @@ class ValueSource(CandidateSource):
         values: For each attribute, indices into `events.distinct` and a value for each of them.
         """
         own = np.concatenate([items for _, items, _ in values])
-        keys = np.concatenate([self._lists(one, found) for one, _, found in values]).reshape(-1)
+        keys = np.concatenate(
+            [self._lists(attribute, found) for attribute, _, found in values]
+        ).reshape(-1)
         counts = events.counts[own]
         # See Popular.updates().
         popular = np.log2(counts[:, COUNTS + _POPULAR] + 1e-9)
@@ -100,14 +102,14 @@ class ValueSource(CandidateSource):
         size = len(pool.counts)
         keys = np.full((size, len(liked), _VALUES, 2), -1)
         weights = np.zeros(keys.shape[:3])
-        for at, one in enumerate(liked):
-            order = np.lexsort((-one.weights, one.requests))
+        for at, likes in enumerate(liked):
+            order = np.lexsort((-likes.weights, likes.requests))
             ranks = np.arange(len(order)) - np.searchsorted(
-                one.requests[order], one.requests[order]
+                likes.requests[order], likes.requests[order]
             )
             top, ranks = order[ranks < _VALUES], ranks[ranks < _VALUES]
-            keys[one.requests[top], at, ranks] = self._lists(one.attribute, one.values[top])
-            weights[one.requests[top], at, ranks] = one.weights[top]
+            keys[likes.requests[top], at, ranks] = self._lists(likes.attribute, likes.values[top])
+            weights[likes.requests[top], at, ranks] = likes.weights[top]
         if not weights.any():
             return
         lists, places = np.unique(keys, return_inverse=True)

@@ -44,17 +44,19 @@ class NearVectors(ValueSource):
 
     def __init__(self, state: RecommenderState) -> None:
         super().__init__(state)
-        self.attributes = [one for one in state.attributes if one.span is not None]
-        self._directions = [_directions(one.size) for one in self.attributes]
+        self.attributes = [
+            attribute for attribute in state.attributes if attribute.span is not None
+        ]
+        self._directions = [_directions(attribute.size) for attribute in self.attributes]
         self.inputs = tuple(
-            Input(f"distance from {span}\t{one.name}", 0.05, -0.5, 1, is_optional=True)
-            for one in self.attributes
+            Input(f"distance from {span}\t{attribute.name}", 0.05, -0.5, 1, is_optional=True)
+            for attribute in self.attributes
             for span in (*SPANS, "the nearest item")
         )
 
     def vectors(self, items: I64, pull: Pull) -> list[F32]:
         """Return the stored vectors of items with length 1, for each attribute. A missing vector is zero."""
-        return [self._stored(one, items, pull) for one in self.attributes]
+        return [self._stored(attribute, items, pull) for attribute in self.attributes]
 
     def query(self, requests: Requests, pull: Pull) -> F32:
         """Return the direction of the first request's recent items, with the attributes side by side."""
@@ -65,10 +67,12 @@ class NearVectors(ValueSource):
 
     def updates(self, events: Events, pull: Pull) -> Mapping[str, StateUpdate]:
         values = []
-        for one, directions in zip(self.attributes, self._directions, strict=True):
-            vectors = events.batch.dense[events.latest, slice(*one.span or ())]
+        for attribute, directions in zip(self.attributes, self._directions, strict=True):
+            vectors = events.batch.dense[events.latest, slice(*attribute.span or ())]
             own = np.flatnonzero(vectors.any(axis=1))
-            values.append((one, own.repeat(_HASHES), _buckets(vectors[own], directions).ravel()))
+            values.append(
+                (attribute, own.repeat(_HASHES), _buckets(vectors[own], directions).ravel())
+            )
         return self._entries(events, values, pull)
 
     def propose(
@@ -85,7 +89,9 @@ class NearVectors(ValueSource):
             [],
             2 * _DIRECTIONS * _HASHES,
         )
-        for one, vectors, directions in zip(self.attributes, stored, self._directions, strict=True):
+        for attribute, vectors, directions in zip(
+            self.attributes, stored, self._directions, strict=True
+        ):
             vectors[items < 0] = 0
             cells = (
                 _buckets(vectors, directions)[places]
@@ -94,7 +100,7 @@ class NearVectors(ValueSource):
             weights = (recent * np.asarray(vectors.any(axis=1))[places]).repeat(_HASHES)
             sums = np.bincount(cells.ravel(), weights).astype(np.float32)
             used = np.flatnonzero(sums)
-            liked.append(Liked(one, used // count, used % count, sums[used]))
+            liked.append(Liked(attribute, used // count, used % count, sums[used]))
         self._offer(liked, k, pool, pull)
         return stored, places, pull
 

@@ -173,7 +173,9 @@ class CalibrationStage(OutputStage):
             return logits.scaled(factors[0], offsets[0])
         fids = logits.graph.input(f"fids:{scaling.feature}", np.int64).expanded(1)
         own = fids.then("Equal", np.array(scaling.fids, np.uint64).view(np.int64)).floats()
-        factor, offset = (own @ (each[1:, None] - each[0]) + each[0] for each in (factors, offsets))
+        factor, offset = (
+            own @ (values[1:, None] - values[0]) + values[0] for values in (factors, offsets)
+        )
         return logits.scaled(factor, offset)
 
 

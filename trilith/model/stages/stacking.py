@@ -68,24 +68,26 @@ class Stacking:
     @cached_property
     def keeps_model_whole(self) -> bool:
         """Whether the model still learns weights for all statistics, which ranks the first slates better."""
-        return not self.is_legacy and any(one.context == "rank" for one in self._inputs)
+        return not self.is_legacy and any(statistic.context == "rank" for statistic in self._inputs)
 
-    def _is_for_model(self, one: Statistic) -> bool:
+    def _is_for_model(self, statistic: Statistic) -> bool:
         assert self.statistics is not None  # noqa: S101  # it has this statistic
         if self.required:
-            return one.name in self.required
-        if one.measure == "mean" or self.keeps_model_whole:
+            return statistic.name in self.required
+        if statistic.measure == "mean" or self.keeps_model_whole:
             return True
         if self.has_layers and self.is_legacy and self.statistics.depend_on_slate:
             return True
         longest = self.statistics.windows_s[-1]
-        chosen = (one.measure, one.window_s) == ("rate", longest)
-        return self.has_layers and (chosen or (one.measure, one.outcome) == ("since", VIEW))
+        chosen = (statistic.measure, statistic.window_s) == ("rate", longest)
+        return self.has_layers and (
+            chosen or (statistic.measure, statistic.outcome) == ("since", VIEW)
+        )
 
     @cached_property
     def inner_layout(self) -> FeatureLayout:
         """The layout of the model beneath the regression."""
-        hidden = {one.name for one in self._inputs if not self._is_for_model(one)}
+        hidden = {statistic.name for statistic in self._inputs if not self._is_for_model(statistic)}
         counted = self.layout.counted - len(hidden)
         hidden.update(self._pair_counts)
         return replace(
@@ -100,11 +102,13 @@ class Stacking:
     def linear(self) -> list[str]:
         """The inputs whose linear weights the regression learns."""
         # A mean can have any scale. The age of a frequent ID grows with time, so a slope would extrapolate.
-        found = [one for one in self._inputs if one.measure not in ("mean", "age")]
+        found = [
+            statistic for statistic in self._inputs if statistic.measure not in ("mean", "age")
+        ]
         # Counts are dropped first, because rates repeat much of them. Short windows are the noisiest.
-        found.sort(key=lambda one: (one.measure == "count", -one.window_s))
+        found.sort(key=lambda statistic: (statistic.measure == "count", -statistic.window_s))
         found = found[: None if self.is_legacy else _MOST_LINEAR]
-        return [*self._pair_counts, *(one.name for one in found)]
+        return [*self._pair_counts, *(statistic.name for statistic in found)]
 
 
 class StatisticsFilter(InputStage):
@@ -142,7 +146,7 @@ class StackingStage(OutputStage):
         super().__init__(spec)
         self._stacking: Stacking = spec.options[STACKING]
         spans, vectors = self.layout.spans.items(), self.layout.vectors
-        self._columns = np.array([one.start for name, one in spans if name not in vectors])
+        self._columns = np.array([span.start for name, span in spans if name not in vectors])
 
     def dense_shapes(self) -> Mapping[str, DenseShape]:
         names = [self.layout.numbers[at] for at in self._columns]

@@ -73,17 +73,17 @@ def findings(result: Backtest, notes: Sequence[str] = ()) -> BacktestFindings:
     level = 1.0 - (1.0 - LEVEL) / (len(result.methods) - 1)
     methods = tuple(
         MethodFinding(
-            name=one.name,
-            loss=mean_loss(one.blocks),
-            auc=auc_of(one.blocks),
-            calibration=calibration_of(one.blocks),
+            name=method.name,
+            loss=mean_loss(method.blocks),
+            auc=auc_of(method.blocks),
+            calibration=calibration_of(method.blocks),
             against_online=None
-            if one is online
-            else differences(one.blocks, online.blocks, level=level),
-            cpu_s_per_period=one.cpu_s,
-            loss_by_period=one.losses,
+            if method is online
+            else differences(method.blocks, online.blocks, level=level),
+            cpu_s_per_period=method.cpu_s,
+            loss_by_period=method.losses,
         )
-        for one in result.methods
+        for method in result.methods
     )
     loss_name = "squared error" if online.blocks.histograms is None else "log loss"
     answer, verdict = _verdict(result, loss_name, level)
@@ -105,10 +105,10 @@ def findings(result: Backtest, notes: Sequence[str] = ()) -> BacktestFindings:
 
 def _verdict(result: Backtest, loss: str, level: float) -> tuple[Answer, str]:
     """Compare online training with the best other model, if any model beats the base rate."""
-    [base] = (one for one in result.methods if one.name == BaseRate.name)
-    online, *others = (one for one in result.methods if one is not base)
-    rival = min(others, key=lambda one: mean_loss(one.blocks))
-    best = min(online, rival, key=lambda one: mean_loss(one.blocks))
+    [base] = (method for method in result.methods if method.name == BaseRate.name)
+    online, *others = (method for method in result.methods if method is not base)
+    rival = min(others, key=lambda method: mean_loss(method.blocks))
+    best = min(online, rival, key=lambda method: mean_loss(method.blocks))
     gain = loss_difference(base.blocks, best.blocks, level=level)
     gap = loss_difference(rival.blocks, online.blocks, level=level)
     # AUC has no interval if all positives or all negatives are in one block of the log.
@@ -154,7 +154,7 @@ def _notes(result: Backtest) -> list[str]:
             f"left out {formatting.count(result.rejected, 'invalid record')}; `trilith train` lists the "
             "reasons"
         )
-    has_trees = any(one.name == BoostedTrees.name for one in result.methods)
+    has_trees = any(method.name == BoostedTrees.name for method in result.methods)
     if has_trees and len(schedule.periods[-1].known) > MOST_EXAMPLES:
         notes.append(f"LightGBM trained on the latest {MOST_EXAMPLES:,} labels only")
     return notes

@@ -112,7 +112,7 @@ class WarmStart:
         self._known = self._offset = 0
 
     def _train(self, rows: I64, *, is_repeat: bool) -> None:
-        batches = (one.repeated_from(0) if is_repeat else one for one in self._batches(rows))
+        batches = (batch.repeated_from(0) if is_repeat else batch for batch in self._batches(rows))
         for ready in self._learners.readied(batches, self._learner):
             self._learner.offer(ready)
             self._learner.advance()

@@ -29,12 +29,12 @@ def backtest_table(found: BacktestFindings) -> DataTable:
     """Return the table of each method's metrics and CPU time."""
     has_auc = found.methods[0].auc is not None
     rows = []
-    for one in found.methods:
-        loss, auc = formatting.metric(one.loss), formatting.metric(one.auc)
-        if (apart := one.against_online) is not None:
+    for method in found.methods:
+        loss, auc = formatting.metric(method.loss), formatting.metric(method.auc)
+        if (apart := method.against_online) is not None:
             loss, auc = f"{loss} {signed(apart.loss)}", f"{auc} {signed(apart.auc)}"
-        cpu = formatting.seconds(one.cpu_s_per_period)
-        rows.append((one.name, loss, *[auc] * has_auc, cpu))
+        cpu = formatting.seconds(method.cpu_s_per_period)
+        rows.append((method.name, loss, *[auc] * has_auc, cpu))
     return DataTable(
         "Methods",
         f"+ and -: difference from online training on the same examples. ±: {100 * found.level:.0f} % "
@@ -47,8 +47,8 @@ def backtest_table(found: BacktestFindings) -> DataTable:
 
 def backtest_page(title: str, found: BacktestFindings) -> Page:
     """Build the report page. `title` describes the job and the examples."""
-    best = min(found.methods, key=lambda one: one.loss)
-    models = [one for one in found.methods[1:] if one.name != BaseRate.name]
+    best = min(found.methods, key=lambda method: method.loss)
+    models = [method for method in found.methods[1:] if method.name != BaseRate.name]
     notes = tuple((note[0].upper() + note[1:] + ".",) for note in found.notes)
     return Page(
         title="Should we train online?",
@@ -70,9 +70,9 @@ def backtest_page(title: str, found: BacktestFindings) -> Page:
 
 def _interval_plot(found: BacktestFindings, models: Sequence[MethodFinding]) -> Plot:
     rows = [
-        ConfidenceInterval(one.name, apart.value, apart.margin, color)
-        for color, one in enumerate(models)
-        if one.against_online is not None and (apart := one.against_online.loss) is not None
+        ConfidenceInterval(method.name, apart.value, apart.margin, color)
+        for color, method in enumerate(models)
+        if method.against_online is not None and (apart := method.against_online.loss) is not None
     ]
     label = f"{found.loss_name} above online training"
     return Plot(
@@ -88,10 +88,10 @@ def _period_plots(found: BacktestFindings, models: Sequence[MethodFinding]) -> l
         return []
     xs, online = [begin_us / 1e6 for begin_us in found.periods_us], found.methods[0]
     series = []
-    for color, one in enumerate(models):
-        pairs = zip(one.loss_by_period, online.loss_by_period, strict=True)
+    for color, method in enumerate(models):
+        pairs = zip(method.loss_by_period, online.loss_by_period, strict=True)
         above = [None if own is None or its is None else own - its for own, its in pairs]
-        series.append(Series(one.name, xs, above, color))
+        series.append(Series(method.name, xs, above, color))
     label = f"{found.loss_name} above online training"
     chart = LineChart(
         f"{label} by period",

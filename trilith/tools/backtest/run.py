@@ -151,12 +151,14 @@ def backtest(
         for method, own in zip(methods, zip(*results, strict=True), strict=True):
             # An incremental method also trains on the periods that are not scored.
             trained = done.periods[-1].number if method.is_incremental else len(own)
-            cpu_s = sum(one.training_s / trained + one.predicting_s / len(own) for one in own)
-            predictions = [one.predictions for one in own]
+            cpu_s = sum(
+                result.training_s / trained + result.predicting_s / len(own) for result in own
+            )
+            predictions = [result.predictions for result in own]
             scores.append(
                 _scores(method.name, predictions, cpu_s, log, done, of_numbers=of_numbers)
             )
-        examples = sum(int(np.isfinite(log.labels[one.scored]).sum()) for one in done.periods)
+        examples = sum(int(np.isfinite(log.labels[period.scored]).sum()) for period in done.periods)
         if not len(scores[0].blocks):
             raise ScheduleError(
                 "no example after the first period has a label and a weight above 0"

@@ -90,7 +90,7 @@ def compare(
         with_lookups = any(_looks_up(plan) for _, plan in same)
         streams[stream] = SharedTrialStream(same[0][1], with_lookups)
         trials += [Trial(n, settings[n].name, plan, stream) for n, plan in same]
-    trials.sort(key=lambda one: one.number)
+    trials.sort(key=lambda trial: trial.number)
 
     def tell(looks: Mapping[int, TrialProgress]) -> None:
         if on_progress is not None:
@@ -101,12 +101,12 @@ def compare(
     learned = learn(trials, streams, stop, race, clock, hashed=hashed, on_progress=tell)
     return [
         TrialResult(
-            name=one.name,
-            plan=one.plan,
-            stopped_with=race.stopped.get(one.number),
-            **vars(learned[one.number]),
+            name=trial.name,
+            plan=trial.plan,
+            stopped_with=race.stopped.get(trial.number),
+            **vars(learned[trial.number]),
         )
-        for one in trials
+        for trial in trials
     ]
 
 

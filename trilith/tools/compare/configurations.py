@@ -74,7 +74,7 @@ def variation(text: str) -> Variation:
         raise _rejection(key, "has no values; list them as in model.dim=4,8")
     listed = parse_document(f"values: [{values}]", f"--vary {key}", Path.cwd(), os.environ)
     found = tuple(dict.fromkeys(map(json.dumps, listed.root["values"])))
-    return Variation(key, path, tuple(json.loads(each) for each in found))
+    return Variation(key, path, tuple(json.loads(value) for value in found))
 
 
 def key_path(key: str) -> KeyPath:
@@ -216,7 +216,7 @@ def _short_names(paths: Sequence[KeyPath]) -> list[str]:
 def _text(value: Any) -> str:
     """Format a value briefly, such as adagrad(learning_rate=0.05) for a mapping with a `kind`."""
     if isinstance(value, dict):
-        inner = ", ".join(f"{key}={_text(each)}" for key, each in value.items() if key != "kind")
+        inner = ", ".join(f"{key}={_text(item)}" for key, item in value.items() if key != "kind")
         return f"{value.get('kind', '')}({inner})" if inner else str(value.get("kind", "{}"))
     return value if isinstance(value, str) else json.dumps(value).replace(" ", "")
 

@@ -91,42 +91,42 @@ def findings(contenders: Sequence[TrialResult]) -> Findings | None:
     """Rank the trials and compare each with the best. Return None if no trial trained on anything."""
     whole = [
         number
-        for number, one in enumerate(contenders)
-        if one.stopped_with is None and len(one.blocks) and one.error is None
-    ] or [number for number, one in enumerate(contenders) if len(one.blocks)]
+        for number, trial in enumerate(contenders)
+        if trial.stopped_with is None and len(trial.blocks) and trial.error is None
+    ] or [number for number, trial in enumerate(contenders) if len(trial.blocks)]
     if not whole:
         return None
     common = dict(zip(whole, aligned([contenders[n].blocks for n in whole]), strict=True))
     best = min(whole, key=lambda number: (mean_loss(common[number]), number))
     level = 1.0 - (1.0 - LEVEL) / max(1, len(contenders) - 1)
     found = []
-    for number, one in enumerate(contenders):
-        if not len(one.blocks):
+    for number, trial in enumerate(contenders):
+        if not len(trial.blocks):
             continue
         if number in common:
             pair = common[number], common[best]
-        elif one.stopped_with is not None:
-            pair = one.stopped_with[number], one.stopped_with[best]
+        elif trial.stopped_with is not None:
+            pair = trial.stopped_with[number], trial.stopped_with[best]
         else:
-            mine, its = aligned([one.blocks, common[best]])
+            mine, its = aligned([trial.blocks, common[best]])
             pair = mine, its
-        found.append(_finding(number, one, pair, level))
-    found.sort(key=lambda one: (one.stopped, one.number != best, one.loss))
+        found.append(_finding(number, trial, pair, level))
+    found.sort(key=lambda trial: (trial.stopped, trial.number != best, trial.loss))
     of_numbers = contenders[best].blocks.histograms is None
     reading_s = contenders[best].reading_s / max(1, contenders[best].progress.examples)
     verdict = _verdict(found, of_numbers=of_numbers)
     return Findings(tuple(found), verdict, of_numbers, reading_s)
 
 
-def _finding(number: int, one: TrialResult, pair: tuple[Blocks, Blocks], level: float) -> Finding:
+def _finding(number: int, trial: TrialResult, pair: tuple[Blocks, Blocks], level: float) -> Finding:
     mine, best = pair
-    stopped = one.stopped_with is not None
+    stopped = trial.stopped_with is not None
     half = len(mine) // 2
-    totals = one.metrics.totals()
-    learned = max(1, one.progress.examples - one.progress.examples_before)
+    totals = trial.metrics.totals()
+    learned = max(1, trial.progress.examples - trial.progress.examples_before)
     loss = mean_loss(mine)
     return Finding(
-        name=one.name,
+        name=trial.name,
         number=number,
         examples=int(mine.weights.sum()) if stopped else totals.examples,
         loss=loss,
@@ -136,11 +136,11 @@ def _finding(number: int, one: TrialResult, pair: tuple[Blocks, Blocks], level: 
         against_best=differences(mine, best, level=level),
         latest=loss_difference(mine.part(half, len(mine)), best.part(half, len(best)), level=level),
         periods=() if stopped else _periods(mine, best, level),
-        processor_s=one.learning_s / learned,
-        allocated_bytes=one.progress.allocated_bytes,
-        rows=one.progress.rows,
+        processor_s=trial.learning_s / learned,
+        allocated_bytes=trial.progress.allocated_bytes,
+        rows=trial.progress.rows,
         stopped=stopped,
-        error=None if one.error is None else str(one.error),
+        error=None if trial.error is None else str(trial.error),
     )
 
 
@@ -164,31 +164,36 @@ def _verdict(found: Sequence[Finding], *, of_numbers: bool) -> str:
     loss = "squared error" if of_numbers else "log loss"
     if not others:
         return f"Only {best.name} has trained on any examples."
-    if all(one.against_best.loss is None or one.against_best.loss.margin is None for one in others):
+    if all(
+        trial.against_best.loss is None or trial.against_best.loss.margin is None
+        for trial in others
+    ):
         return f"{best.name} has the lowest {loss}, but the stream is too short to test for significance."
     close = [
-        one
-        for one in others
-        if not one.stopped
-        and one.against_best.loss is not None
-        and not one.against_best.loss.is_clear
+        trial
+        for trial in others
+        if not trial.stopped
+        and trial.against_best.loss is not None
+        and not trial.against_best.loss.is_clear
     ]
     if not close:
         text = f"{best.name} is the best: all others have a significantly higher {loss}."
     else:
         text = f"{best.name} has the lowest {loss}. Not significantly worse: {_listed(close)}"
         cheapest = min(
-            [best, *close], key=lambda one: one.processor_s * max(one.allocated_bytes, 1)
+            [best, *close], key=lambda trial: trial.processor_s * max(trial.allocated_bytes, 1)
         )
         text += "." if len(close) == len(others) else "; all others are worse."
         text += _saving(cheapest, best)
     ahead = [
-        one
-        for one in others
-        if one.latest is not None and one.latest.is_clear and one.latest.value < 0
+        trial
+        for trial in others
+        if trial.latest is not None and trial.latest.is_clear and trial.latest.value < 0
     ]
     if ahead:
-        first = min(ahead, key=lambda one: one.latest.value if one.latest is not None else 0.0)
+        first = min(
+            ahead, key=lambda trial: trial.latest.value if trial.latest is not None else 0.0
+        )
         text += (
             f" Over the latest half of the stream {first.name} is better than {best.name}: choose it if "
             "the model will keep training."
@@ -199,7 +204,7 @@ def _verdict(found: Sequence[Finding], *, of_numbers: bool) -> str:
 def _listed(found: Sequence[Finding]) -> str:
     if len(found) > 3:
         return f"{len(found)} others"
-    *first, last = [one.name for one in found]
+    *first, last = [trial.name for trial in found]
     return f"{', '.join(first)} and {last}" if first else last
 
 

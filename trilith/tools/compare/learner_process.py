@@ -105,9 +105,11 @@ class _Learners:
     def __init__(self, channel: ProcessChannel, task: Learn) -> None:
         self._channel = channel
         self._task = task
-        self._stops = {one.number: threading.Event() for one in task.trials}
+        self._stops = {trial.number: threading.Event() for trial in task.trials}
         self._stop = threading.Event()
-        self._received = {one.stream: _ReceivedStream(channel, one.stream) for one in task.trials}
+        self._received = {
+            trial.stream: _ReceivedStream(channel, trial.stream) for trial in task.trials
+        }
 
     def start(self) -> None:
         threading.Thread(target=self._learn, name="learn", daemon=True).start()
@@ -137,7 +139,7 @@ class _Learners:
         clock, trials = SystemClock(), self._task.trials
         streams = {}
         for number, received in self._received.items():
-            plans = [one.plan for one in trials if one.stream == number]
+            plans = [trial.plan for trial in trials if trial.stream == number]
             streams[number] = SharedBatches(
                 plans[0], clock, received.read, followers=len(plans), at_work=1
             )
@@ -152,8 +154,10 @@ class _Learners:
             on_progress=lambda looks: self._channel.send(ProgressReport(looks)),
         )
         return {
-            number: one if one.error is None else replace(one, error=portable(one.error))
-            for number, one in learned.items()
+            number: result
+            if result.error is None
+            else replace(result, error=portable(result.error))
+            for number, result in learned.items()
         }
 
 

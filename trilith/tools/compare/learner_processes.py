@@ -96,10 +96,10 @@ class LearnerProcesses:
         finally:
             for part in self._parts:
                 part.close()
-        learned = {n: one for part in self._parts for n, one in part.learned.items()}
+        learned = {n: result for part in self._parts for n, result in part.learned.items()}
         return {
-            one.number: replace(learned[one.number], reading_s=sent[one.stream].spent_s)
-            for one in trials
+            trial.number: replace(learned[trial.number], reading_s=sent[trial.stream].spent_s)
+            for trial in trials
         }
 
     def _deal(
@@ -113,9 +113,9 @@ class LearnerProcesses:
         """Assign trials to processes in snake order, as later ones often cost more. Return their streams."""
         dealt: list[list[Trial]] = [[] for _ in range(min(self._count, len(trials)))]
         there_and_back = [*dealt, *reversed(dealt)]
-        for place, one in enumerate(trials):
-            there_and_back[place % len(there_and_back)].append(one)
-        wanted = [sorted({one.stream for one in own}) for own in dealt]
+        for place, trial in enumerate(trials):
+            there_and_back[place % len(there_and_back)].append(trial)
+        wanted = [sorted({trial.stream for trial in own}) for own in dealt]
         sent = {
             number: SentStream(number, stream, clock, followers=sum(number in w for w in wanted))
             for number, stream in streams.items()
@@ -146,7 +146,8 @@ class _Part:
     ) -> None:
         """Fork the process. `streams` maps stream numbers to (stream, this process's reader index)."""
         self.looks = {
-            one.number: TrialProgress(one.name, 0, is_learning=True, loss=None) for one in trials
+            trial.number: TrialProgress(trial.name, 0, is_learning=True, loss=None)
+            for trial in trials
         }
         self.learned: Mapping[int, TrialOutcome] = {}
         self.has_ended = False
@@ -157,7 +158,7 @@ class _Part:
         self._changed = changed
         self._error: Exception | None = None
         # The stream of each running trial. Replaced rather than mutated, because other threads read it.
-        self._learning = {one.number: one.stream for one in trials}
+        self._learning = {trial.number: trial.stream for trial in trials}
         self._room = {number: threading.Semaphore(_MOST_WAITING) for number in streams}
         self._threads: list[threading.Thread] = []
 
@@ -195,7 +196,7 @@ class _Part:
             while not self.has_ended:
                 self._take(self._channel.receive()[0])
         except EOFError:
-            names = ", ".join(one.name for one in self._trials)
+            names = ", ".join(trial.name for trial in self._trials)
             self._error = RunError(
                 f"the process that was training {names} was killed. If memory ran out, compare fewer "
                 "trials at a time"

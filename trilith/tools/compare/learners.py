@@ -48,14 +48,14 @@ def learn_here(
     on_progress: Callable[[Mapping[int, TrialProgress]], None] | None,
 ) -> dict[int, TrialOutcome]:
     """Run all trials in this process, which also reads their streams. See learn_together()."""
-    stops = {one.number: threading.Event() for one in trials}
+    stops = {trial.number: threading.Event() for trial in trials}
     race.on_stop = lambda number: stops[number].set()
     shared = {
         number: SharedBatches(
             stream.plan,
             clock,
             partial(stream.read, clock),
-            followers=sum(one.stream == number for one in trials),
+            followers=sum(trial.stream == number for trial in trials),
             at_work=available_cpus(),
         )
         for number, stream in streams.items()
@@ -85,18 +85,20 @@ def learn_together(
     followers = dict.fromkeys(streams, 0)
     with ExitStack() as stack:
         learners: dict[int, _Learner] = {}
-        for one in trials:
-            follower, followers[one.stream] = followers[one.stream], followers[one.stream] + 1
-            learner = _Learner(one, clock, streams[one.stream], follower, stops[one.number], judge)
+        for trial in trials:
+            follower, followers[trial.stream] = followers[trial.stream], followers[trial.stream] + 1
+            learner = _Learner(
+                trial, clock, streams[trial.stream], follower, stops[trial.number], judge
+            )
             stack.callback(learner.close)
-            learners[one.number] = learner
+            learners[trial.number] = learner
         for learner in learners.values():
             learner.start()
         reported_s = clock.monotonic_s()
-        while running := [one for one in learners.values() if one.is_learning]:
+        while running := [learner for learner in learners.values() if learner.is_learning]:
             if stop.is_set():
-                for each in stops.values():
-                    each.set()
+                for event in stops.values():
+                    event.set()
             running[0].join(_POLL_S)
             if on_progress is not None and clock.monotonic_s() - reported_s >= _REPORTED_EVERY_S:
                 reported_s = clock.monotonic_s()

@@ -73,8 +73,10 @@ def pack(prepared: Prepared, columns: Sequence[str], optional: Sequence[str] = (
         lookups=None
         if lookups is None
         else {
-            table: PackedLookup(one.fids, one.counts, (*one.inverse,), one.places([*one.inverse]))
-            for table, one in lookups.items()
+            table: PackedLookup(
+                lookup.fids, lookup.counts, (*lookup.inverse,), lookup.places([*lookup.inverse])
+            )
+            for table, lookup in lookups.items()
         },
     )
 
@@ -99,7 +101,7 @@ def unpack(packed: PackedBatch) -> Prepared:
         batch=replace(batch, columns=columns),
         lookups=None
         if lookups is None
-        else {table: _lookup(one, columns) for table, one in lookups.items()},
+        else {table: _lookup(lookup, columns) for table, lookup in lookups.items()},
     )
 
 

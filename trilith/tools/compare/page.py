@@ -55,24 +55,26 @@ def comparison_table(found: Findings) -> DataTable:
     headings += [] if found.of_numbers else ["AUC"]
     headings += ["calibration", "µs to train", "memory"]
     rows = []
-    for one in found.contenders:
-        apart = one.against_best
-        marks = f" (stopped at {one.examples:,})" if one.stopped else ""
-        marks += " (failed)" if one.error is not None else ""
-        figures_of: list[tuple[float | None, Difference | None, int]] = [(one.loss, apart.loss, 4)]
-        figures_of += [] if found.of_numbers else [(one.auc, apart.auc, 4)]
-        figures_of.append((one.calibration, apart.calibration, 3))
+    for trial in found.contenders:
+        apart = trial.against_best
+        marks = f" (stopped at {trial.examples:,})" if trial.stopped else ""
+        marks += " (failed)" if trial.error is not None else ""
+        figures_of: list[tuple[float | None, Difference | None, int]] = [
+            (trial.loss, apart.loss, 4)
+        ]
+        figures_of += [] if found.of_numbers else [(trial.auc, apart.auc, 4)]
+        figures_of.append((trial.calibration, apart.calibration, 3))
         rows.append(
             (
-                one.name + marks,
+                trial.name + marks,
                 *(
                     formatting.metric(value, digits)
-                    if one is found.best
+                    if trial is found.best
                     else f"{formatting.metric(value, digits)} {signed(difference, digits)}"
                     for value, difference, digits in figures_of
                 ),
-                formatting.metric(1e6 * one.processor_s, 2),
-                formatting.size(one.allocated_bytes),
+                formatting.metric(1e6 * trial.processor_s, 2),
+                formatting.size(trial.allocated_bytes),
             )
         )
     share = f"{100 * found.level:.0f}"
@@ -92,22 +94,22 @@ def period_table(contenders: Sequence[TrialResult], found: Findings) -> DataTabl
     timed = not isinstance(clock, OffsetClock)
     until = [formatting.instant(period.end_us) for period in found.best.periods]
     # Show only as much of the timestamps as distinguishes them.
-    days, minutes = ({each[:end] for each in until} for end in (10, 16))
+    days, minutes = ({timestamp[:end] for timestamp in until} for end in (10, 16))
     shown = slice(11, None) if len(days) == 1 else slice(16 if len(minutes) == len(until) else None)
     headings = tuple(
-        f"until {each[shown]}" if timed else f"quarter {number}"
-        for number, each in enumerate(until, start=1)
+        f"until {timestamp[shown]}" if timed else f"quarter {number}"
+        for number, timestamp in enumerate(until, start=1)
     )
     rows = tuple(
         (
-            one.name,
+            trial.name,
             *(
-                formatting.metric(period.loss) if one is found.best else signed(period.above)
-                for period in one.periods
+                formatting.metric(period.loss) if trial is found.best else signed(period.above)
+                for period in trial.periods
             ),
         )
-        for one in found.contenders
-        if one.periods
+        for trial in found.contenders
+        if trial.periods
     )
     return DataTable(
         f"{loss_name(found).capitalize()} over time",
@@ -128,13 +130,13 @@ def signed(difference: Difference | None, digits: int = 4) -> str:
 def _interval_plot(found: Findings) -> Plot:
     rows = [
         ConfidenceInterval(
-            one.name,
-            one.against_best.loss.value,
-            one.against_best.loss.margin,
-            1 if one.stopped else 0 if one.against_best.loss.is_clear else 2,
+            trial.name,
+            trial.against_best.loss.value,
+            trial.against_best.loss.margin,
+            1 if trial.stopped else 0 if trial.against_best.loss.is_clear else 2,
         )
-        for one in found.contenders
-        if one is not found.best and one.against_best.loss is not None
+        for trial in found.contenders
+        if trial is not found.best and trial.against_best.loss is not None
     ]
     loss = loss_name(found)
     left_out = len(rows) - MOST_INTERVALS
@@ -150,21 +152,21 @@ def _interval_plot(found: Findings) -> Plot:
 
 def _course_plot(contenders: Sequence[TrialResult], found: Findings) -> list[Plot]:
     """Plot the runners-up against the best trial over time, unless the stream is too short."""
-    shown = [one for one in found.contenders if not one.stopped][: _LINES + 1]
-    blocks = aligned([contenders[one.number].blocks for one in shown])
+    shown = [trial for trial in found.contenders if not trial.stopped][: _LINES + 1]
+    blocks = aligned([contenders[trial.number].blocks for trial in shown])
     n = len(blocks[0]) // _BLOCKS_A_POINT * _BLOCKS_A_POINT
     if len(shown) < 2 or n < 3 * _BLOCKS_A_POINT:
         return []
     losses = [
-        one.losses[:n].reshape(-1, _BLOCKS_A_POINT).sum(axis=1)
-        / np.maximum(one.weights[:n].reshape(-1, _BLOCKS_A_POINT).sum(axis=1), 1e-300)
-        for one in blocks
+        trial_blocks.losses[:n].reshape(-1, _BLOCKS_A_POINT).sum(axis=1)
+        / np.maximum(trial_blocks.weights[:n].reshape(-1, _BLOCKS_A_POINT).sum(axis=1), 1e-300)
+        for trial_blocks in blocks
     ]
     # Plot by records rather than time, because a stream may have most records in its first weeks.
     xs = np.arange(1, n // _BLOCKS_A_POINT + 1) * float(_BLOCKS_A_POINT * blocks[0].records)
     series = tuple(
-        Series(one.name, xs.tolist(), (own - losses[0]).tolist(), color)
-        for color, (one, own) in enumerate(zip(shown[1:], losses[1:], strict=True))
+        Series(trial.name, xs.tolist(), (own - losses[0]).tolist(), color)
+        for color, (trial, own) in enumerate(zip(shown[1:], losses[1:], strict=True))
     )
     loss = loss_name(found)
     chart = LineChart(

@@ -50,15 +50,15 @@ class Differences:
     calibration: Difference | None
 
 
-def differences(one: Blocks, other: Blocks, *, level: float) -> Differences:
-    """Return `one`'s metrics minus `other`'s on the same examples, with confidence intervals at `level`."""
+def differences(first: Blocks, other: Blocks, *, level: float) -> Differences:
+    """Return `first`'s metrics minus `other`'s on the same examples, with confidence intervals at `level`."""
     metrics = _losses, _aucs, _calibrations
-    return Differences(*(_difference(metric(one), metric(other), level) for metric in metrics))
+    return Differences(*(_difference(metric(first), metric(other), level) for metric in metrics))
 
 
-def loss_difference(one: Blocks, other: Blocks, *, level: float) -> Difference | None:
-    """Return `one`'s loss minus `other`'s, with a confidence interval at `level`."""
-    return _difference(_losses(one), _losses(other), level)
+def loss_difference(first: Blocks, other: Blocks, *, level: float) -> Difference | None:
+    """Return `first`'s loss minus `other`'s, with a confidence interval at `level`."""
+    return _difference(_losses(first), _losses(other), level)
 
 
 def mean_loss(blocks: Blocks) -> float:
@@ -76,9 +76,9 @@ def calibration_of(blocks: Blocks) -> float | None:
     return _finite(_calibrations(blocks)[0])
 
 
-def _difference(one: F64, other: F64, level: float) -> Difference | None:
+def _difference(first: F64, other: F64, level: float) -> Difference | None:
     """Return the difference in a metric between two models, with a jackknife confidence margin."""
-    apart = one - other
+    apart = first - other
     if math.isnan(apart[0]):
         return None
     n = len(apart) - 1

@@ -78,7 +78,7 @@ class SentStream:
             opened.partitions, opened.states, is_over=lambda: self._shared.is_over
         )
         for group in grouped(self._stream.read(self._clock, request), self._at_once):
-            packed = [None if one is None else pack(one, columns, served) for one in group]
+            packed = [None if batch is None else pack(batch, columns, served) for batch in group]
             yield Parcel(Batches(self._number, packed))
 
 

@@ -107,7 +107,7 @@ class SharedBatches:
 
     def open_stream(self, follower: int, request: StreamRequest) -> Passes:
         """Open the stream for one worker."""
-        has_begun = any(at for each in request.states for at in each.values())
+        has_begun = any(at for state in request.states for at in state.values())
         with self._opening:
             if self._partitions is None:
                 self._partitions, self._states = request.partitions, request.states

@@ -100,26 +100,34 @@ def tune(
 
 
 def _suggested(trial: Any, dimensions: Sequence[Dimension]) -> Changes:
-    return {one.path: _value(trial, one) for one in dimensions}
+    return {dimension.path: _value(trial, dimension) for dimension in dimensions}
 
 
-def _value(trial: Any, one: Dimension) -> Any:
-    if one.choices:
+def _value(trial: Any, dimension: Dimension) -> Any:
+    if dimension.choices:
         # Choose by index, because Optuna does not accept lists or mappings.
-        return one.choices[trial.suggest_categorical(one.key, [*range(len(one.choices))])]
-    if one.is_whole:
-        return trial.suggest_int(one.key, int(one.low), int(one.high), log=one.by_ratio)
-    value = trial.suggest_float(one.key, one.low, one.high, log=one.by_ratio)
-    return min(one.high, max(one.low, float(f"{value:.{_DIGITS}g}")))
+        return dimension.choices[
+            trial.suggest_categorical(dimension.key, [*range(len(dimension.choices))])
+        ]
+    if dimension.is_whole:
+        return trial.suggest_int(
+            dimension.key, int(dimension.low), int(dimension.high), log=dimension.by_ratio
+        )
+    value = trial.suggest_float(
+        dimension.key, dimension.low, dimension.high, log=dimension.by_ratio
+    )
+    return min(dimension.high, max(dimension.low, float(f"{value:.{_DIGITS}g}")))
 
 
 def _losses(contenders: Sequence[TrialResult]) -> list[float | None]:
     """Return each trial's loss, or None if it failed or trained on nothing."""
     found = findings(contenders)
     losses: list[float | None] = [None] * len(contenders)
-    for one in found.contenders if found is not None else ():
-        if one.error is None and found is not None:
-            behind = one.against_best.loss
-            is_part = one.stopped and behind is not None
-            losses[one.number] = found.best.loss + behind.value if is_part and behind else one.loss
+    for trial in found.contenders if found is not None else ():
+        if trial.error is None and found is not None:
+            behind = trial.against_best.loss
+            is_part = trial.stopped and behind is not None
+            losses[trial.number] = (
+                found.best.loss + behind.value if is_part and behind else trial.loss
+            )
     return losses

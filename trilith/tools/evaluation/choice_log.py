@@ -57,7 +57,7 @@ class ChoiceColumns:
             "--request": self.request,
             "--place": self.place,
         }
-        model = [("--model", one) for one in (self.predicted, self.expected)]
+        model = [("--model", column) for column in (self.predicted, self.expected)]
         return [
             (option, name) for option, name in (*named.items(), *model) if isinstance(name, str)
         ]
@@ -163,11 +163,11 @@ def _choices(
     place = np.arange(n) if columns.place is None else values[columns.place]
     order = np.lexsort((place, request))
     request, place, planned = request[order], place[order], planned[order]
-    values = {name: each[order] for name, each in values.items()}
+    values = {name: column[order] for name, column in values.items()}
     propensity = values[columns.propensity]
     usable: Bool = (request >= 0) & (propensity > 0) & (propensity <= 1)
-    for each in values.values():
-        usable &= np.isfinite(each)
+    for array in values.values():
+        usable &= np.isfinite(array)
     if isinstance(columns.target, str):
         usable &= (values[columns.target] >= 0) & (values[columns.target] <= 1)
     starts = np.flatnonzero(np.diff(request, prepend=-2))
@@ -230,8 +230,8 @@ def _invalid_probabilities(columns: ChoiceColumns, values: Mapping[str, F64]) ->
 
 
 def _lacking(columns: ChoiceColumns, values: Mapping[str, F64]) -> str:
-    for name, each in values.items():
-        if not np.isfinite(each).any():
+    for name, column in values.items():
+        if not np.isfinite(column).any():
             return f"column {name} has no number"
     propensity = values[columns.propensity]
     most = float(np.nanmax(propensity))
@@ -264,8 +264,8 @@ def _logs(folder: Path) -> list[Path]:
         return []
     if is_log(folder):
         return [folder]
-    inside = sorted(one for one in folder.iterdir() if one.is_dir() and is_log(one))
-    streams = [one.name for one in inside if not one.name.isdecimal()]
+    inside = sorted(path for path in folder.iterdir() if path.is_dir() and is_log(path))
+    streams = [path.name for path in inside if not path.name.isdecimal()]
     if streams:
         likely = "examples" if "examples" in streams else streams[0]
         raise SourceSpecError(

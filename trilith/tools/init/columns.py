@@ -64,10 +64,12 @@ class Profile:
         strings: Any = texts(self.column)[0]
         encoded = strings.dictionary_encode()
         found: list[str] = encoded.dictionary.to_pylist()
-        is_value = np.array([one not in USUAL and bool(one.strip()) for one in found], np.bool_)
+        is_value = np.array(
+            [value not in USUAL and bool(value.strip()) for value in found], np.bool_
+        )
         renumbered = np.append(np.where(is_value, np.cumsum(is_value) - 1, -1), -1)
         self.codes: I64 = renumbered[encoded.indices.fill_null(-1).to_numpy()]
-        self.values = [one for one, is_kept in zip(found, is_value, strict=True) if is_kept]
+        self.values = [value for value, is_kept in zip(found, is_value, strict=True) if is_kept]
         self.present: Bool = self.codes >= 0
         self.counts: I64 = np.bincount(self.codes[self.present], minlength=len(self.values))
 
@@ -76,7 +78,7 @@ class Profile:
 
     def is_named(self, words: frozenset[str]) -> bool:
         """Return whether the name is one of `words`, alone or with a suffix as in user_id."""
-        own = [one for one in self.words if one not in ("id", "ids", "name", "key", "idx")]
+        own = [word for word in self.words if word not in ("id", "ids", "name", "key", "idx")]
         return bool(own) and own[-1] in words and (len(own) == 1 or self.words[-1] == "id")
 
     @property
@@ -87,7 +89,9 @@ class Profile:
     @cached_property
     def blanks(self) -> list[str]:
         """The values such as "?" that a numeric column uses for a missing number."""
-        return [one for one in self.values if one.strip().lower() in _BLANKS and one != "NA"]
+        return [
+            value for value in self.values if value.strip().lower() in _BLANKS and value != "NA"
+        ]
 
     @cached_property
     def numbers(self) -> F64 | None:
@@ -111,22 +115,26 @@ class Profile:
         if self.is_typed_list or self.numbers is not None:
             return None
         values = self.values[:_LISTS_SAMPLED]
-        for one in "|;,^ ":
-            split = [[part.strip() for part in value.split(one)] for value in values]
+        for candidate in "|;,^ ":
+            split = [[part.strip() for part in value.split(candidate)] for value in values]
             parts = [part for own in split for part in own]
             if sum(len(own) > 1 for own in split) < max(2, 0.1 * len(values)):
                 continue
             is_coded = sum(any(map(str.isdigit, part)) for part in parts) > 0.9 * len(parts)
-            is_prose = one in ", " and not is_coded and any(" " in value for value in values)
-            if not is_prose and (one == "|" or len(set(parts)) < 0.7 * len(parts)):
-                return one
+            is_prose = candidate in ", " and not is_coded and any(" " in value for value in values)
+            if not is_prose and (candidate == "|" or len(set(parts)) < 0.7 * len(parts)):
+                return candidate
         return None
 
     @cached_property
     def is_printed_list(self) -> bool:
         """Whether the values are strings such as "['a', 'b']"."""
         values = self.values[:200]
-        if self.is_typed_list or not values or not all(one.lstrip()[0] in "[(" for one in values):
+        if (
+            self.is_typed_list
+            or not values
+            or not all(value.lstrip()[0] in "[(" for value in values)
+        ):
             return False
         parts = parts_of(pa.array(values, pa.string()), None)
         return parts is not None and parts.lists.values.to_pylist() != values
@@ -148,7 +156,7 @@ class Profile:
         found = lists_of(head) if parts is None else parts.lists
         flat: list[Any] = texts(found.values)[0].to_pylist()
         edges = found.offsets.tolist()
-        return [[one for one in flat[a:b] if one] for a, b in pairwise(edges)]
+        return [[value for value in flat[a:b] if value] for a, b in pairwise(edges)]
 
 
 def find_column(columns: Mapping[str, Profile], name: str, option: str) -> Profile:
@@ -160,7 +168,7 @@ def find_column(columns: Mapping[str, Profile], name: str, option: str) -> Profi
         return columns[name]
     for wanted in (name, name.partition(":")[0]):
         words = "".join(_WORD.findall(wanted)).lower()
-        alike = [one for one in columns.values() if "".join(one.words) == words]
+        alike = [column for column in columns.values() if "".join(column.words) == words]
         if len(alike) == 1:
             return alike[0]
     if name.isdecimal() and int(name) <= len(columns):

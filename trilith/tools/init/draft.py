@@ -59,7 +59,7 @@ def draft_job(path: str, options: Options) -> Draft:
         return RecommenderDrafter(sample, columns, options).draft(are_named=are_named)
     try:
         chosen = label_column(columns, options.label, are_named=are_named)
-        others = [one for one in columns.values() if one is not chosen]
+        others = [column for column in columns.values() if column is not chosen]
         label = infer_label(chosen, others, options.positive_if, options.loss)
     except NoLabelError as error:
         if options.wants_label:
@@ -86,7 +86,9 @@ def with_pairs(draft: Draft) -> Draft:
         return draft
     records = draft.sample.records
     columns = dict(zip(records.schema.names, records.columns, strict=True))
-    pairs = select_pairs([one.entry for one in draft.features], columns.get, draft.label.target)
+    pairs = select_pairs(
+        [feature.entry for feature in draft.features], columns.get, draft.label.target
+    )
     if pairs == "off":
         return draft
     reasons = draft.reasons | {"pairs": "label counts of feature pairs correct the model"}
@@ -148,7 +150,7 @@ class _LabelDrafter(Drafter):
         dropped = {self._named(name, "--drop") for name in options.drop}
         exploded = {source: name for name, source in label.explode.get("columns", {}).items()}
         features, blanks = [], set[str]()
-        for name, column in sorted(self._columns.items(), key=lambda one: _place(one[1])):
+        for name, column in sorted(self._columns.items(), key=lambda pair: _place(pair[1])):
             if name == next(iter(exploded), None):
                 features.append(list_item_feature(exploded[name], column, is_item=True))
             elif column is label.column or (time and column is time.column and name not in kept):
@@ -169,14 +171,14 @@ class _LabelDrafter(Drafter):
                         f"request time, give --drop {name}"
                     )
         if not features:
-            reasons = "".join(f"; {one.column}: {one.reason}" for one in self._left_out)
+            reasons = "".join(f"; {entry.column}: {entry.reason}" for entry in self._left_out)
             raise InitError(f"no column is usable as a feature{reasons}. Give --keep COLUMN")
         if blanks:
             self._sections["missing"] = [*sorted(blanks), *USUAL]
             self._reasons["missing"] = f"numeric columns use {', '.join(sorted(blanks))}"
         clocks = [] if time is None else clock_features(time, label.target)
-        features += [one for one in clocks if one.entry["name"] not in self._columns]
-        if intercept := intercept_for([one.entry for one in features]):
+        features += [feature for feature in clocks if feature.entry["name"] not in self._columns]
+        if intercept := intercept_for([feature.entry for feature in features]):
             features.append(Feature(intercept, "a constant ID, which per-example training needs"))
         return features
 
@@ -201,7 +203,7 @@ class _LabelDrafter(Drafter):
         return None
 
     def _add_model(self, features: Sequence[Feature], *, is_timed: bool) -> None:
-        dense = sum(one.entry["kind"] in ("numeric", "vector", "text") for one in features)
+        dense = sum(feature.entry["kind"] in ("numeric", "vector", "text") for feature in features)
         is_large = self._sample.records.num_rows >= _ENOUGH_FOR_LAYERS
         if self._label.explode and is_timed and is_large:
             self._sections["statistics"] = "auto"
@@ -223,9 +225,11 @@ class _LabelDrafter(Drafter):
             return str(next(iter(self._label.explode["columns"])))
         if self._options.item is not None:
             return self._named(self._options.item, "--item")
-        names = (one.entry["name"] for one in features if one.entry["kind"] == "categorical")
+        names = (
+            feature.entry["name"] for feature in features if feature.entry["kind"] == "categorical"
+        )
         found = (self._columns[name] for name in names if name in self._columns)
-        return next((one.name for one in found if one.is_named(ITEM_WORDS)), None)
+        return next((column.name for column in found if column.is_named(ITEM_WORDS)), None)
 
 
 def _place(column: Profile) -> bool:

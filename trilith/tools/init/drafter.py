@@ -62,12 +62,12 @@ class Options:
     @property
     def wants_recommender(self) -> bool:
         given = self.user, self.guest, self.event, self.weights or None, self.repeats
-        return self.model == RECOMMENDER or any(one is not None for one in given)
+        return self.model == RECOMMENDER or any(option is not None for option in given)
 
     @property
     def wants_label(self) -> bool:
         given = self.label, self.positive_if, self.loss
-        return self.model not in (None, RECOMMENDER) or any(one is not None for one in given)
+        return self.model not in (None, RECOMMENDER) or any(option is not None for option in given)
 
 
 @dataclass(frozen=True, slots=True)
@@ -113,7 +113,9 @@ class Drafter:
         self._train: dict[str, Any] = {}
         self._notes = list(sample.notes)
         self._left_out: list[LeftOut] = []
-        self._times = {name: found for name, one in columns.items() if (found := times_in(one))}
+        self._times = {
+            name: found for name, column in columns.items() if (found := times_in(column))
+        }
 
     def _drafted(
         self, time: Times | None, features: Sequence[Feature], label: Label | None, item: str | None
@@ -156,7 +158,7 @@ class Drafter:
         check_unambiguous(time)
         self._sections["event_time"] = time.section
         first, last = (
-            np.datetime64(int(one), "us") for one in (time.valid.min(), time.valid.max())
+            np.datetime64(int(time_us), "us") for time_us in (time.valid.min(), time.valid.max())
         )
         reason = f"from {first.astype('M8[D]')} to {last.astype('M8[D]')}"
         if not time.is_calendar:
@@ -166,7 +168,7 @@ class Drafter:
             reason += "; unsorted, so order_by sorts it in memory"
         self._reasons["event_time"] = reason
         if time.span_us > 14 * DAY_US:
-            days = next((one for one in (1, 7) if time.span_us < 200 * one * DAY_US), 30)
+            days = next((days for days in (1, 7) if time.span_us < 200 * days * DAY_US), 30)
             self._train["metrics"] = {"window": f"{days}d"}
         self._tolerate(1 - len(time.valid) / len(time.us), "event time")
         return time

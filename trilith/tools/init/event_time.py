@@ -114,7 +114,7 @@ def times_in(
     if not found:
         return None
     # 01/02/2024 is ambiguous, unless only one reading fits all values or puts the records in order.
-    found.sort(key=lambda one: (-len(one.valid), one.in_order < 1))
+    found.sort(key=lambda candidate: (-len(candidate.valid), candidate.in_order < 1))
     best = found[0]
     for other in found[1:]:
         is_as_good = (len(other.valid), other.in_order < 1) == (len(best.valid), best.in_order < 1)
@@ -126,23 +126,23 @@ def times_in(
 def choose_event_time(candidates: Sequence[Times]) -> Times | None:
     """Return the time at which the records' events happened, or None if no column seems to hold it."""
     usable = [
-        one
-        for one in candidates
-        if len(one.valid) >= 0.9 * len(one.us)
-        and (one.in_order > 0.99 or not one.column.has_word(_OTHER_TIMES))
+        candidate
+        for candidate in candidates
+        if len(candidate.valid) >= 0.9 * len(candidate.us)
+        and (candidate.in_order > 0.99 or not candidate.column.has_word(_OTHER_TIMES))
     ]
-    most = max((len(one.column.values) for one in usable), default=0)
+    most = max((len(candidate.column.values) for candidate in usable), default=0)
     return max(
         usable,
-        key=lambda one: (
-            not one.column.has_word(_OTHER_TIMES),
-            one.is_calendar,
-            len(one.column.values) > 0.01 * most,
-            one.column.has_word(_EVENTS),
-            one.in_order > 0.99,
-            len(one.column.values) > 0.8 * most,
+        key=lambda candidate: (
+            not candidate.column.has_word(_OTHER_TIMES),
+            candidate.is_calendar,
+            len(candidate.column.values) > 0.01 * most,
+            candidate.column.has_word(_EVENTS),
+            candidate.in_order > 0.99,
+            len(candidate.column.values) > 0.8 * most,
             # A label becomes known after its event.
-            -np.median(one.valid),
+            -np.median(candidate.valid),
         ),
         default=None,
     )

@@ -32,18 +32,27 @@ def exploring(draft: Draft, options: Options, places: int) -> Draft:
     reasons["serve"] = "add random_share: 0.05 to measure the lift over random"
     reasons["serve.impressions"] = "log the shown items: `places` of a request, or else `top`"
     features = _with_position(draft, notes)
-    item = next((one for one in features if _column(one) == draft.item), None)
+    item = next((feature for feature in features if _column(feature) == draft.item), None)
     is_binary = draft.label.is_binary
     if is_binary and options.model is None and item and item.entry["kind"] == "categorical":
-        others = (one for one in features if one is not item and "in_requests" not in one.entry)
-        attributes = [one.entry["name"] for one in others if _describes_item(one, draft)]
+        others = (
+            feature
+            for feature in features
+            if feature is not item and "in_requests" not in feature.entry
+        )
+        attributes = [
+            feature.entry["name"] for feature in others if _describes_item(feature, draft)
+        ]
         sections["bandit"] = {"item": item.entry["name"]}
         sections["bandit"] |= {"attributes": attributes} if attributes else {}
         sections["model"] = {"kind": "logistic"}
         reasons["model"] = "the bandit adds crosses of the context and the item"
         reasons["bandit"] = "explore, and learn the best items for each context"
         expiring = replace(item, entry=item.entry | {"ttl": _ITEM_TTL})
-        features = [expiring if one is item else _ordered(one, draft, options) for one in features]
+        features = [
+            expiring if feature is item else _ordered(feature, draft, options)
+            for feature in features
+        ]
     elif is_binary and sections["model"]["kind"] in BY_EXAMPLE:
         serve["uncertainty"] = True
         reasons["serve.uncertainty"] = "requests with `places` explore"
@@ -71,17 +80,19 @@ def _column(feature: Feature) -> str:
 def _with_position(draft: Draft, notes: list[str]) -> list[Feature]:
     """Return the features with the position that the server logs."""
     has_history = "stages" in draft.sections
-    for one in (one for one in draft.features if _column(one) == POSITION):
+    for feature in (feature for feature in draft.features if _column(feature) == POSITION):
         if Profile(POSITION, draft.sample.records[POSITION]).numbers is None:
             notes.append(f"{POSITION} holds no ranks; rename it to correct for position bias")
             return list(draft.features)
-        if has_history and one.entry.get("in_requests"):
+        if has_history and feature.entry.get("in_requests"):
             notes.append(f"the server counts {POSITION} from 0; make the data do so too")
     # A position column with another name exists only in the history.
-    kept = (one for one in draft.features if has_history or "in_requests" not in one.entry)
+    kept = (
+        feature for feature in draft.features if has_history or "in_requests" not in feature.entry
+    )
     entry = {"name": POSITION, "kind": "categorical", "in_requests": 0}
     position = Feature(entry, "logged by the server; corrects for position bias")
-    return [*(one for one in kept if _column(one) != POSITION), position]
+    return [*(feature for feature in kept if _column(feature) != POSITION), position]
 
 
 def _ordered(feature: Feature, draft: Draft, options: Options) -> Feature:
@@ -110,7 +121,7 @@ def describes(column: Profile, item: Profile) -> bool:
     """Return whether the records show that a column has about one value for each item."""
     values, items = column.codes, item.codes
     if column.is_typed_list:
-        values = np.unique([str(one) for one in column.lists], return_inverse=True)[1]
+        values = np.unique([str(values) for values in column.lists], return_inverse=True)[1]
     _, firsts, groups = np.unique(items[: len(values)], return_index=True, return_inverse=True)
     # The number of repeats that would differ from their item's first record by chance.
     expected = (len(values) - len(firsts)) * (

@@ -123,7 +123,8 @@ def list_item_feature(name: str, column: Profile, *, is_item: bool) -> Feature:
     if is_item:
         return Feature({"name": name, "kind": "categorical"}, f"each item of {column.name}")
     is_number = _has_fractions(column) or (
-        column.has_word(_QUANTITIES) and all(one.isdecimal() for row in column.lists for one in row)
+        column.has_word(_QUANTITIES)
+        and all(value.isdecimal() for row in column.lists for value in row)
     )
     entry = {"name": name, "kind": "numeric" if is_number else "categorical"}
     return Feature(entry, "one value for each item")
@@ -146,7 +147,7 @@ def _kind(column: Profile, target: F64 | None) -> tuple[str, str]:
     distinct = f"{len(column.values):,} values"
     typed, is_decided = typed_kind(column.column)
     if column.is_list:
-        sizes = {len(one) for one in column.lists if one}
+        sizes = {len(row) for row in column.lists if row}
         is_printed = len(sizes) == 1 and _has_fractions(column) and column.list_separator is None
         if is_printed or typed["kind"] == "vector":
             return "vector", "lists of numbers of one length"
@@ -156,7 +157,7 @@ def _kind(column: Profile, target: F64 | None) -> tuple[str, str]:
         if column.values and _is_prose(column):
             return "multi_valued", f"text, split into words (kind: text uses an encoder){UNSURE}"
         return typed["kind"], distinct
-    is_padded = any(re.fullmatch(r"0\d+", one) for one in column.values[:1_000])
+    is_padded = any(re.fullmatch(r"0\d+", value) for value in column.values[:1_000])
     if not is_decided and (column.is_id or is_padded):
         return "categorical", f"IDs, {distinct}"
     given = numbers[~np.isnan(numbers)]
@@ -194,13 +195,13 @@ def _have_own_labels(numbers: F64, target: F64) -> bool:
 
 
 def _has_fractions(column: Profile) -> bool:
-    values = [one for row in column.lists[:200] for one in row]
-    is_numeric = all(re.fullmatch(r"-?[\d.]+(e[-+]?\d+)?", one) for one in values)
-    return is_numeric and any("." in one for one in values)
+    values = [value for row in column.lists[:200] for value in row]
+    is_numeric = all(re.fullmatch(r"-?[\d.]+(e[-+]?\d+)?", value) for value in values)
+    return is_numeric and any("." in value for value in values)
 
 
 def _is_prose(column: Profile) -> bool:
-    words = np.mean([len(one.split()) for one in column.values[:1_000]])
+    words = np.mean([len(value.split()) for value in column.values[:1_000]])
     return bool(words >= 3 and len(column.values) > 0.2 * column.present.sum())
 
 

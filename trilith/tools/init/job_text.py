@@ -54,8 +54,8 @@ _COMMENT_AT, _WIDTH = 48, 110
 
 def job_name(data: str, folder: Path, *, online: bool) -> str:
     """Derive a job name from the path of its data. The name has no store in `folder` yet."""
-    parts = [one.partition(".")[0] for one in PurePosixPath(printable_url(data)).parts]
-    words = (re.sub(r"[^A-Za-z0-9]+", "-", one).strip("-")[:60] for one in reversed(parts))
+    parts = [part.partition(".")[0] for part in PurePosixPath(printable_url(data)).parts]
+    words = (re.sub(r"[^A-Za-z0-9]+", "-", part).strip("-")[:60] for part in reversed(parts))
     stem = next(filter(None, words), "model") + ("-online" if online else "")
     names = (stem if number == 1 else f"{stem}-{number}" for number in count(1))
     return next(name for name in names if not (folder / store_of(name)).exists())
@@ -93,12 +93,12 @@ def closed_loop(draft: Draft, name: str, window: str, now_us: int) -> Draft:
         return _online_recommender(draft, name, window, now_us)
     sections, reasons, notes = dict(draft.sections), dict(draft.reasons), list(draft.notes)
     features, left_out = [], list(draft.left_out)
-    for one in draft.features:
-        column = one.entry.get("column", one.entry["name"])
+    for feature in draft.features:
+        column = feature.entry.get("column", feature.entry["name"])
         if column in RESERVED or (column == ITEM != draft.item):
             left_out.append(LeftOut(column, "the impression log reserves this name"))
         else:
-            features.append(one)
+            features.append(feature)
     if not features:
         raise InitError("the impression log reserves the names of all features; rename the columns")
     label, joined, explanation = _joined_label(draft.label, window)
@@ -198,10 +198,10 @@ def _online_recommender(draft: Draft, name: str, window: str, now_us: int) -> Dr
     years = 1 + max(round((now_us - (draft.oldest_us or now_us)) / _YEAR_US), 0)
     users = sections["model"]["user"], sections["model"].get("guest")
     features = [
-        replace(one, entry=one.entry | {"ttl": f"{365 * years}d"})
-        if one.entry["name"] in users
-        else one
-        for one in draft.features
+        replace(feature, entry=feature.entry | {"ttl": f"{365 * years}d"})
+        if feature.entry["name"] in users
+        else feature
+        for feature in draft.features
     ]
     return replace(draft, sections=sections, reasons=reasons, features=features, notes=notes)
 
@@ -219,7 +219,10 @@ def _reserved_by_feeds(draft: Draft) -> list[str]:
 
 
 def _columns(draft: Draft) -> dict[str, str]:
-    return {one.entry["name"]: one.entry.get("column", one.entry["name"]) for one in draft.features}
+    return {
+        feature.entry["name"]: feature.entry.get("column", feature.entry["name"])
+        for feature in draft.features
+    }
 
 
 def _date(time_us: int) -> str:
@@ -322,14 +325,14 @@ def feature_runs(features: Sequence[Feature]) -> Iterator[tuple[dict[str, Any], 
     """Yield each feature's entry and reason. Alike features such as C1 to C26 become one entry."""
 
     def pattern(numbered: tuple[int, Feature]) -> object:
-        at, one = numbered
-        found = _NUMBERED.fullmatch(one.entry["name"])
-        return at if found is None else (found[1], int(found[2]) - at, one.entry | {"name": ""})
+        at, feature = numbered
+        found = _NUMBERED.fullmatch(feature.entry["name"])
+        return at if found is None else (found[1], int(found[2]) - at, feature.entry | {"name": ""})
 
     for _, group in groupby(enumerate(features), pattern):
-        run = [one for _, one in group]
+        run = [feature for _, feature in group]
         if len(run) < 3:
-            yield from ((one.entry, one.reason) for one in run)
+            yield from ((feature.entry, feature.reason) for feature in run)
             continue
         stem, first = re.split(r"([1-9]\d*|0)$", run[0].entry["name"])[:2]
         last = int(first) + len(run) - 1
@@ -339,8 +342,8 @@ def feature_runs(features: Sequence[Feature]) -> Iterator[tuple[dict[str, Any], 
 def left_out_lines(draft: Draft) -> list[str]:
     """Return one line for each reason to leave out columns, with the leaks first."""
     names: dict[tuple[bool, str], list[str]] = {}
-    for one in sorted(draft.left_out, key=lambda one: not one.is_leak):
-        names.setdefault((one.is_leak, one.reason), []).append(one.column)
+    for entry in sorted(draft.left_out, key=lambda entry: not entry.is_leak):
+        names.setdefault((entry.is_leak, entry.reason), []).append(entry.column)
     return [
         f"{', '.join(columns)}: {'leaks the label; ' if is_leak else ''}{reason}"
         for (is_leak, reason), columns in names.items()
@@ -360,7 +363,9 @@ def _section_lines(key: str, value: Any, reasons: Mapping[str, str], indent: str
     """Format a section. `reasons` has its comment by `key`, and those of its members by `key.member`."""
     reason = reasons.get(key)
     own = {
-        name.partition(".")[2]: one for name, one in reasons.items() if name.startswith(f"{key}.")
+        name.partition(".")[2]: reason
+        for name, reason in reasons.items()
+        if name.startswith(f"{key}.")
     }
     line = f"{indent}{key}: {_yaml(value)}"
     is_short = len(line) <= _COMMENT_AT or len(line) + len(reason or "") < _WIDTH
@@ -369,8 +374,10 @@ def _section_lines(key: str, value: Any, reasons: Mapping[str, str], indent: str
         return [f"{indent}of: [", *(f"{indent}  {row}," for row in rows), f"{indent}  ]"]
     if (is_short and not own) or not isinstance(value, dict):
         return [_commented(line, reason)]
-    inner = (_section_lines(_string(name), one, own, f"{indent}  ") for name, one in value.items())
-    return [_commented(f"{indent}{key}:", reason), *(one for lines in inner for one in lines)]
+    inner = (
+        _section_lines(_string(name), item, own, f"{indent}  ") for name, item in value.items()
+    )
+    return [_commented(f"{indent}{key}:", reason), *(line for lines in inner for line in lines)]
 
 
 def _commented(line: str, reason: str | None) -> str:
@@ -378,13 +385,15 @@ def _commented(line: str, reason: str | None) -> str:
 
 
 def _one_line(text: str) -> str:
-    return "".join(one if one.isprintable() else " " for one in text)
+    return "".join(char if char.isprintable() else " " for char in text)
 
 
 def _yaml(value: Any) -> str:
     """Format a value in YAML's flow style."""
     if isinstance(value, dict):
-        return "{" + ", ".join(f"{_string(key)}: {_yaml(one)}" for key, one in value.items()) + "}"
+        return (
+            "{" + ", ".join(f"{_string(key)}: {_yaml(item)}" for key, item in value.items()) + "}"
+        )
     if isinstance(value, list):
         return "[" + ", ".join(map(_yaml, value)) + "]"
     return _string(without_variables(value)) if isinstance(value, str) else json.dumps(value)

@@ -64,10 +64,10 @@ def label_column(columns: Mapping[str, Profile], name: str | None, *, are_named:
     are_named: Whether the column names come from the data or the user.
     """
     everything = list(columns.values())
-    flags = [one for one in everything if len(one.values) == 2 and _is_flag(one)]
-    ends = [one for one in flags if one in (everything[0], everything[-1])]
+    flags = [column for column in everything if len(column.values) == 2 and _is_flag(column)]
+    ends = [column for column in flags if column in (everything[0], everything[-1])]
     if name is not None:
-        partly = [one for one in everything if name.lower() in one.words]
+        partly = [column for column in everything if name.lower() in column.words]
         try:
             return find_column(columns, name, "--label")
         except InitError:
@@ -76,21 +76,23 @@ def label_column(columns: Mapping[str, Profile], name: str | None, *, are_named:
             if are_named or name.isdecimal():
                 raise
     for words in (LABELS, ACTIONS, RATINGS):
-        found = [one for one in everything if is_outcome(one, words) and len(one.values) != 1]
+        found = [
+            column for column in everything if is_outcome(column, words) and len(column.values) != 1
+        ]
         if len(found) == 1:
             return found[0]
         if found:
             flags = found
             break
     else:
-        slates = [one for one in everything if _has_labeled_items(one)]
+        slates = [column for column in everything if _has_labeled_items(column)]
         found = slates or (ends if len(flags) == 1 or not are_named else [])
         if not found and not are_named:
             found = flags
         if len(found) == 1:
             return found[0]
     if flags:
-        names = ", ".join(one.name for one in flags)
+        names = ", ".join(column.name for column in flags)
         raise InitError(
             f"the label is not obvious; give --label with a column such as {names}, or --model "
             "recommender for a log of positive events"
@@ -139,7 +141,7 @@ def infer_label(
 
 
 def _is_flag(column: Profile) -> bool:
-    return all(one.strip().lower() in {"-1", *NEGATIVE, *_POSITIVE} for one in column.values)
+    return all(value.strip().lower() in {"-1", *NEGATIVE, *_POSITIVE} for value in column.values)
 
 
 def _rule(column: Profile) -> tuple[str | None, str | None, str]:
@@ -179,15 +181,15 @@ def _rule(column: Profile) -> tuple[str | None, str | None, str]:
 
 
 def _string_rule(column: Profile) -> str:
-    plain = {one.strip(): one.strip().lower() for one in column.values}
-    positive = [one for one, low in plain.items() if low in _POSITIVE]
-    negative = [one for one, low in plain.items() if low in NEGATIVE or _NEGATED.match(low)]
+    plain = {value.strip(): value.strip().lower() for value in column.values}
+    positive = [value for value, low in plain.items() if low in _POSITIVE]
+    negative = [value for value, low in plain.items() if low in NEGATIVE or _NEGATED.match(low)]
     if (
         negative
         and 1 < len(plain) <= _MOST_CLASSES
         and not (positive and _is_mostly(column, positive + negative))
     ):
-        positive = [one for one in plain if one not in negative]
+        positive = [value for value in plain if value not in negative]
     if not positive and len(plain) == 2:
         positive = [column.values[int(column.counts.argmin())].strip()]
     if not positive or len(plain) > _MOST_CLASSES:
@@ -196,12 +198,14 @@ def _string_rule(column: Profile) -> str:
             f"cannot tell which values of {column.name} are positive, among {', '.join(common)}; "
             f"give a rule such as --positive-if '== {common[-1]}'"
         )
-    quoted = [f'"{one}"' if re.search(r"[,'\[\]]", one) else one for one in sorted(positive)]
+    quoted = [
+        f'"{value}"' if re.search(r"[,'\[\]]", value) else value for value in sorted(positive)
+    ]
     return f"== {quoted[0]}" if len(quoted) == 1 else f"in [{', '.join(quoted)}]"
 
 
 def _is_mostly(column: Profile, values: Sequence[str]) -> bool:
-    is_among = [one.strip() in values for one in column.values]
+    is_among = [value.strip() in values for value in column.values]
     return bool(column.counts[is_among].sum() >= 0.98 * column.counts.sum())
 
 
@@ -209,12 +213,18 @@ def _slates(column: Profile, others: Sequence[Profile]) -> Label | None:
     """Return the label of a log that lists the items shown in each record, or None for any other log."""
     own = column.lists
     flat = [item for items in own for item in items]
-    lists = [one for one in others if one.is_list and any(len(items) > 1 for items in one.lists)]
-    is_flags = {one.lower() for one in flat} <= {"0", "1", "-1", "true", "false"}
+    lists = [
+        column
+        for column in others
+        if column.is_list and any(len(items) > 1 for items in column.lists)
+    ]
+    is_flags = {value.lower() for value in flat} <= {"0", "1", "-1", "true", "false"}
     if _has_labeled_items(column):
         explode = _explode(column, lists) | {"label_after": flat[0][-2]}
         return Label(column, "each item ends with its label", section=None, explode=explode)
-    for shown in sorted(lists, key=lambda one: -len({item for row in one.lists for item in row})):
+    for shown in sorted(
+        lists, key=lambda column: -len({item for row in column.lists for item in row})
+    ):
         pairs = list(zip(own, shown.lists, strict=True))
         if is_flags and column.is_list and _are_aligned(column, shown):
             explode = _explode(shown, lists)
@@ -239,23 +249,23 @@ def _has_labeled_items(column: Profile) -> bool:
     return bool(flat) and all(map(_LABELED_ITEM.fullmatch, flat))
 
 
-def _are_aligned(one: Profile, other: Profile) -> bool:
-    same = [len(a) == len(b) for a, b in zip(one.lists, other.lists, strict=True)]
+def _are_aligned(first: Profile, other: Profile) -> bool:
+    same = [len(a) == len(b) for a, b in zip(first.lists, other.lists, strict=True)]
     return sum(same) >= 0.98 * len(same)
 
 
 def _explode(shown: Profile, lists: Sequence[Profile]) -> dict[str, Any]:
     """Return an `explode` section for the shown items and the lists that describe them."""
-    taken = {one.name for one in lists}
+    taken = {column.name for column in lists}
     columns = {"item" if "item" not in taken else shown.name: shown.name}
     # Lists of one fixed length may line up by chance.
     if len({len(items) for items in shown.lists}) > 1:
         columns |= {
-            one.name: one.name
-            for one in lists
-            if one is not shown
-            and one.list_separator == shown.list_separator
-            and _are_aligned(one, shown)
+            column.name: column.name
+            for column in lists
+            if column is not shown
+            and column.list_separator == shown.list_separator
+            and _are_aligned(column, shown)
         }
     separator = shown.list_separator or ("," if shown.is_printed_list else None)
     return {"columns": columns} | ({} if separator is None else {"separator": separator})

@@ -82,7 +82,7 @@ def _one_sided(column: Profile, is_positive: Bool, known: Bool) -> str | None:
         present = lengths.fill_null(0).to_numpy() > 0
     else:
         present = column.present
-    is_default = [one.strip().lower() in NEGATIVE for one in column.values]
+    is_default = [value.strip().lower() in NEGATIVE for value in column.values]
     is_set = present & ~np.append(is_default, False).astype(np.bool_)[column.codes]
     if column.numbers is not None:
         is_set &= column.numbers > 0 if np.nanmin(column.numbers) == -1 else column.numbers != 0

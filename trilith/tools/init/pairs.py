@@ -40,10 +40,10 @@ def select_pairs(
 
     column_of: Returns an Arrow column of the sample, or None. labels: A number or NaN for each sampled row.
     """
-    entries = [one for one in entries if one["kind"] in _KINDS and one["name"] != INTERCEPT]
-    entries = [one for one in entries if one.get("in_requests") is None]
+    entries = [entry for entry in entries if entry["kind"] in _KINDS and entry["name"] != INTERCEPT]
+    entries = [entry for entry in entries if entry.get("in_requests") is None]
     all_fit = len(entries) * (len(entries) - 1) // 2 <= MOST_PAIRS
-    has_numbers = any(one["kind"] == "numeric" for one in entries)
+    has_numbers = any(entry["kind"] == "numeric" for entry in entries)
     if labels is None or len(labels) < _FEWEST_ROWS or (all_fit and not has_numbers):
         return "auto" if entries else "off"
     rows = np.random.default_rng(0).permutation(len(labels))[:_MOST_ROWS]
@@ -96,7 +96,7 @@ def _boundaries(numbers: F64) -> list[float]:
 def _best_pairs(names: list[str], groups: dict[str, I64], labels: F64) -> list[tuple[str, str]]:
     """Return the pairs with the highest gains, followed by pairs of the most promising features."""
     residuals = np.nan_to_num(labels - np.nansum(labels) / max(np.isfinite(labels).sum(), 1))
-    promise = {name: (_gain(one, residuals), _entropy(one)) for name, one in groups.items()}
+    promise = {name: (_gain(codes, residuals), _entropy(codes)) for name, codes in groups.items()}
     ranked = sorted(groups, key=promise.__getitem__, reverse=True)[:_MOST_FEATURES]
     for name in 3 * [name for name in ranked if promise[name][0]]:  # backfit an additive model
         residuals = _without_means(groups[name], residuals)
@@ -123,9 +123,9 @@ def _best_pairs(names: list[str], groups: dict[str, I64], labels: F64) -> list[t
     # Most sparse pairs show their gain only in more rows. The sample lacks some features, such as the hour.
     paired: list[str] = []
     for name in (*(name for name in names if name not in groups), *ranked):
-        others = (one for one in paired if one in groups)
-        if len(chosen) < MOST_PAIRS and not any(are_copies(one, name) for one in others):
-            chosen += [(one, name) for one in paired if (one, name) not in chosen]
+        others = (other for other in paired if other in groups)
+        if len(chosen) < MOST_PAIRS and not any(are_copies(other, name) for other in others):
+            chosen += [(other, name) for other in paired if (other, name) not in chosen]
             paired.append(name)
     return chosen[:MOST_PAIRS]
 
@@ -133,7 +133,7 @@ def _best_pairs(names: list[str], groups: dict[str, I64], labels: F64) -> list[t
 def _gain(groups: I64, residuals: F64) -> float:
     """Return the drop in squared error from leave-one-out group means, or 0 if chance may explain it."""
     squared = residuals**2
-    counts, sums, squares = (np.bincount(groups, one) for one in (None, residuals, squared))
+    counts, sums, squares = (np.bincount(groups, weights) for weights in (None, residuals, squared))
     weights = 1 / (counts - 1 + _PRIOR_ROWS)
     covariance = weights @ (sums**2 - squares)
     if covariance <= 0:

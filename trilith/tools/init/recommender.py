@@ -82,7 +82,9 @@ class RecommenderDrafter(Drafter):
         if self._options.online and (listed := self.listed_item()) is not None:
             return self._from_items(listed)
         user, item = self._ids(are_named=are_named)
-        self._times = {k: one for k, one in self._times.items() if one.column not in (user, item)}
+        self._times = {
+            k: times for k, times in self._times.items() if times.column not in (user, item)
+        }
         time = self._event_time()
         if time is None:
             self._sections["event_time"] = {"records_per_s": 1}
@@ -123,12 +125,15 @@ class RecommenderDrafter(Drafter):
         else:
             certain, likely = _ROLES["item"]
             item = _best_named(free, [certain]) or next(
-                (one for one in free if [*one.words] == ["id"]), _best_named(free, [likely])
+                (column for column in free if [*column.words] == ["id"]),
+                _best_named(free, [likely]),
             )
         if item is None or item.is_typed_list or item.is_nested or not item.values:
             return None
         if options.user is None:
-            has_user = _best_named([one for one in free if one is not item], _ROLES["user"])
+            has_user = _best_named(
+                [column for column in free if column is not item], _ROLES["user"]
+            )
         else:
             has_user = None
             with suppress(InitError):
@@ -169,22 +174,22 @@ class RecommenderDrafter(Drafter):
         }
         if len(found) == 2 and found["user"] is found["item"]:
             raise InitError("--user and --item must be different columns")
-        for role, one in found.items():
-            if one.is_typed_list or one.is_nested or not one.values:
-                raise InitError(f"--{role}: {one.name} must hold one ID in each record")
-        free = [one for one in self._free(found.values()) if _may_be_id(one)]
+        for role, column in found.items():
+            if column.is_typed_list or column.is_nested or not column.values:
+                raise InitError(f"--{role}: {column.name} must hold one ID in each record")
+        free = [column for column in self._free(found.values()) if _may_be_id(column)]
         for role, groups in _ROLES.items():
             if role not in found and (best := _best_named(free, groups)):
                 found[role] = best
                 free.remove(best)
         missing = [role for role in _ROLES if role not in found]
         free = [
-            one
-            for one in free
-            if one.name not in self._times and 2 < len(one.values) < one.present.sum()
+            column
+            for column in free
+            if column.name not in self._times and 2 < len(column.values) < column.present.sum()
         ]
-        largest = sorted(free, key=lambda one: -len(one.values))[: len(missing)]
-        if not are_named and all(one in largest for one in free[: len(missing)]):
+        largest = sorted(free, key=lambda column: -len(column.values))[: len(missing)]
+        if not are_named and all(column in largest for column in free[: len(missing)]):
             free = free[: len(missing)]
         if (
             missing
@@ -220,13 +225,13 @@ class RecommenderDrafter(Drafter):
                 f"{time.column.name} has no time of day, so the events of one day have no order; to use "
                 "the order of the file, give --time none"
             )
-        for one in self._free(used):
+        for column in self._free(used):
             if (
-                one.numbers is not None
-                and 0 < (count := (one.numbers < 0).sum()) < len(one.codes) / 2
+                column.numbers is not None
+                and 0 < (count := (column.numbers < 0).sum()) < len(column.codes) / 2
             ):
                 self._notes.append(
-                    f"{one.name} is negative in {count:,} sampled records; if they are refunds, remove "
+                    f"{column.name} is negative in {count:,} sampled records; if they are refunds, remove "
                     "them or give them a type of weight 0 (--event, --weight), or they count as purchases"
                 )
 
@@ -237,14 +242,18 @@ class RecommenderDrafter(Drafter):
             if column in used:
                 raise InitError(f"--guest: {column.name} is already the user, the item or the time")
             return column
-        free = [one for one in self._free(used) if (one.present & ~user.present).mean() > 0.01]
+        free = [
+            column for column in self._free(used) if (column.present & ~user.present).mean() > 0.01
+        ]
         return _best_named(list(filter(_may_be_id, free)), [_GUEST_WORDS])
 
     def _free(self, used: Collection[Profile]) -> list[Profile]:
         """Return the columns that are neither used nor dropped."""
         dropped = {self._named(name, "--drop") for name in self._options.drop}
         return [
-            one for one in self._columns.values() if one not in used and one.name not in dropped
+            column
+            for column in self._columns.values()
+            if column not in used and column.name not in dropped
         ]
 
     def _repeats(self, user: Profile, item: Profile, time: Times | None) -> bool:
@@ -272,35 +281,37 @@ class RecommenderDrafter(Drafter):
                     "of events, such as view and purchase"
                 )
             return column
-        found = [one for one in self._free(used) if name is None and self._has_types(one)]
+        found = [column for column in self._free(used) if name is None and self._has_types(column)]
         if not found and self._options.weights:
             raise InitError("--weight needs the column with the type of each event; give --event")
-        return max(found, key=lambda one: one.has_word(_EVENT_WORDS), default=None)
+        return max(found, key=lambda column: column.has_word(_EVENT_WORDS), default=None)
 
     def _has_types(self, column: Profile) -> bool:
         if not 1 < len(column.values) <= _MOST_TYPES:
             return False
         is_named = column.has_word(_EVENT_WORDS)
         known = [
-            _usual_weight(one) != (1, False) or (is_named and one in self._options.weights)
-            for one in column.values
+            _usual_weight(value) != (1, False) or (is_named and value in self._options.weights)
+            for value in column.values
         ]
         return bool(column.counts[known].sum() > (0 if is_named else 0.8 * column.counts.sum()))
 
     def _weights(self, event: Profile, user: Profile) -> dict[str, float]:
         given = self._options.weights
         types = [event.values[at] for at in np.argsort(-event.counts, kind="stable")]
-        usual = {one: _usual_weight(one) for one in types if one not in given}
-        weights = {one: given[one] if one in given else usual[one][0] for one in types} | {**given}
-        if max(weights[one] for one in types) <= 0:
+        usual = {kind: _usual_weight(kind) for kind in types if kind not in given}
+        weights = {kind: given[kind] if kind in given else usual[kind][0] for kind in types} | {
+            **given
+        }
+        if max(weights[kind] for kind in types) <= 0:
             raise InitError(f"no type of {event.name} exceeds the weight 0; give --weight TYPE=1")
         for weight in (1, 0):
-            if unknown := [one for one in usual if usual[one] == (weight, False)]:
+            if unknown := [kind for kind in usual if usual[kind] == (weight, False)]:
                 self._notes.append(
                     f"these unknown types of events got the weight {weight}: {', '.join(unknown)}; give "
                     "--weight TYPE=NUMBER, with 0 to ignore a type or -1 to hide its item from the user"
                 )
-        if absent := [one for one in given if one not in types]:
+        if absent := [kind for kind in given if kind not in types]:
             self._notes.append(f"no sampled record has {event.name} {' or '.join(absent)}")
         self._tolerate(float((user.present & ~event.present).mean()), "event type")
         self._reasons["model.weights"] = f"by {event.name}; other types are skipped"
@@ -372,8 +383,11 @@ def _best_named(columns: Sequence[Profile], groups: Sequence[frozenset[str]]) ->
         return own[-1] in words and (len(own) == 1 or last in _ID_ENDINGS or column.numbers is None)
 
     for words in groups:
-        if found := [one for one in columns if one.words and is_named(one, words)]:
-            return max(found, key=lambda one: (one.words[-1] not in _NAME_ENDINGS, len(one.values)))
+        if found := [column for column in columns if column.words and is_named(column, words)]:
+            return max(
+                found,
+                key=lambda column: (column.words[-1] not in _NAME_ENDINGS, len(column.values)),
+            )
     return None
 
 
@@ -393,7 +407,7 @@ def _usual_weight(event_type: str) -> tuple[int, bool]:
 
 
 def _as_strings(lists: Profile) -> Profile:
-    strings = [str(one) if one else None for one in lists.column.to_pylist()]
+    strings = [str(values) if values else None for values in lists.column.to_pylist()]
     return Profile(lists.name, pa.array(strings, pa.string()))
 
 

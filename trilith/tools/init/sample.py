@@ -84,7 +84,9 @@ def sample_of(path: str, options: FormatOptions) -> Sample:
         names = column_names(table.schema)
         source = TableSource(table, names)
         parts = source.partitions()
-        reads: list[Read] = [partial(source.read, one) for one in partitions_to_sample(parts)]
+        reads: list[Read] = [
+            partial(source.read, partition) for partition in partitions_to_sample(parts)
+        ]
         return _sampled({"format": "parquet"}, reads, len(parts), len(names), can_seek=False)
     files = _data_files(path)
     by_name = {file.partition: file for file in files}
@@ -101,15 +103,15 @@ def sample_of(path: str, options: FormatOptions) -> Sample:
     wanted = list(dict.fromkeys([*names, *path_values(first.path)]))
     section: Any = TypeAdapter(SourceSection).validate_python({**settings, "path": path})
     reader = ConstantColumnsReader(reader_of(section, wanted, are_final=True), wanted)
-    alike = [one for one in chosen if one is first or _has_most(reader, one, names)]
-    reads = [partial(reader.read, one) for one in alike]
+    alike = [file for file in chosen if file is first or _has_most(reader, file, names)]
+    reads = [partial(reader.read, file) for file in alike]
     can_seek = settings["format"] == "parquet"
     sample = _sampled(settings, reads, len(files), len(wanted), can_seek=can_seek)
     if settings["format"] in ("csv", "tsv"):
         sample = _with_plain_numbers(sample, first, section.delimiter)
     suffix = PurePosixPath(first.path).suffix
     pattern = (
-        f"**/*{suffix}" if suffix and all(one.path.endswith(suffix) for one in files) else None
+        f"**/*{suffix}" if suffix and all(file.path.endswith(suffix) for file in files) else None
     )
     return replace(sample, pattern=pattern, notes=[*notes, *sample.notes])
 
@@ -168,12 +170,12 @@ def _sampled(
         except SourceError as error:
             failures.append(error)
         chunks += [(number, chunk) for chunk in own]
-    rejected = Counter(one.reason for _, chunk in chunks for one in chunk.rejected)
+    rejected = Counter(record.reason for _, chunk in chunks for record in chunk.rejected)
     notes = [
         *map(str, failures),
         *(f"{count:,} sampled records are invalid: {why}" for why, count in rejected.items()),
     ]
-    chunks = [one for one in chunks if one[1].columns.num_rows]
+    chunks = [pair for pair in chunks if pair[1].columns.num_rows]
     if not chunks:
         if failures:
             raise failures[0]
@@ -204,7 +206,7 @@ def _thin(read: Read, kept: int, parsed: int, chunks: list[EventChunk]) -> bool:
         for at, chunk in enumerate(stream):
             if at % stride == 0:
                 chunks.append(chunk)
-                if len(chunks) > 2 and sum(one.columns.num_rows for one in chunks) > kept:
+                if len(chunks) > 2 and sum(chunk.columns.num_rows for chunk in chunks) > kept:
                     del chunks[1::2]
                     stride *= 2
             if chunk.span.end >= parsed:

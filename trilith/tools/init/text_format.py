@@ -96,7 +96,7 @@ def number_settings(file: DataFile, records: pa.RecordBatch, delimiter: str) -> 
     marked = [name for name in spread.schema.names if _is_marked(spread[name])]
     spread = spread.select(marked)
     english = [{"thousands": ","}]
-    others = [{"decimal": ","}, *({"decimal": ",", "thousands": one} for one in ". ")]
+    others = [{"decimal": ","}, *({"decimal": ",", "thousands": separator} for separator in ". ")]
     choices: list[dict[str, str]] = [
         {},
         *(english + others if delimiter == "," else others + english),
@@ -197,10 +197,12 @@ def _regularity(rows: Sequence[Sequence[str]]) -> tuple[float, int]:
 
 
 def _delimiter(text: str) -> str:
-    if " " not in text.lstrip().partition("\n")[0] and not any(one in text for one in _DELIMITERS):
+    if " " not in text.lstrip().partition("\n")[0] and not any(
+        delimiter in text for delimiter in _DELIMITERS
+    ):
         return ","  # one column, such as a list of items
     for choices in (_DELIMITERS, (" ",)):
-        found = {one: _regularity(_rows(text, one)) for one in choices}
+        found = {delimiter: _regularity(_rows(text, delimiter)) for delimiter in choices}
         best = max(found, key=found.__getitem__)
         if found[best][0] >= 0.5:
             return best
@@ -223,7 +225,7 @@ def _is_header(first: Sequence[str], body: Sequence[Sequence[str]]) -> bool:
             is_data = True
             continue
         is_word = cell != "NA" and any(map(str.isalpha, cell))
-        if is_word and below and all(_NUMBER.fullmatch(one) or one in USUAL for one in below):
+        if is_word and below and all(_NUMBER.fullmatch(cell) or cell in USUAL for cell in below):
             return True
     return not is_data
 
@@ -235,13 +237,13 @@ def _invented_names(rows: Sequence[Sequence[str]]) -> list[str]:
     if width == 1:
         return ["item"]
     if width == len(CRITEO_COLUMNS) and set(numbers[0].values) <= {0, 1}:
-        is_number = [one.unreadable is None or not one.unreadable.any() for one in numbers]
+        is_number = [column.unreadable is None or not column.unreadable.any() for column in numbers]
         if all(is_number[:14]) and not any(is_number[14:16]):
             return list(CRITEO_COLUMNS)
     if width in (3, 4):
         ratings = numbers[2].values
         is_rating = ((ratings >= 0) & (ratings <= 10) & (ratings % 0.5 == 0)).all()
-        has_flag = any(set(one.values) == {0, 1} for one in numbers)
+        has_flag = any(set(column.values) == {0, 1} for column in numbers)
         if is_rating and not has_flag and (width == 3 or (numbers[3].values > 1e8).all()):
             return list(_RATINGS[:width])
     return [f"c{at + 1}" for at in range(width)]

@@ -109,9 +109,9 @@ def _latency(timeline: _Timeline) -> Plot:
 
 
 def _rates(timeline: _Timeline) -> Plot:
-    ones = np.ones(len(timeline.recording.due_s)) / timeline.step_s
-    requested = timeline.of(ones, timeline.is_over, np.sum, 0, "due")
-    failed = timeline.of(ones, timeline.is_over & ~timeline.is_responded, np.sum, 1, "failed")
+    weights = np.ones(len(timeline.recording.due_s)) / timeline.step_s
+    requested = timeline.of(weights, timeline.is_over, np.sum, 0, "due")
+    failed = timeline.of(weights, timeline.is_over & ~timeline.is_responded, np.sum, 1, "failed")
     return Plot.of(
         "Requests per second",
         "Requests are counted at the time they were due.",

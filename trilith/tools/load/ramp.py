@@ -61,4 +61,6 @@ def step_of(rate_per_s: float, recording: Recording, wanted: float) -> RampStep:
 
 def best(steps: list[RampStep]) -> RampStep | None:
     """Return the passing step with the highest rate, or None."""
-    return max((one for one in steps if one.holds), key=lambda one: one.rate_per_s, default=None)
+    return max(
+        (step for step in steps if step.holds), key=lambda step: step.rate_per_s, default=None
+    )

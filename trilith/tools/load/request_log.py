@@ -39,13 +39,13 @@ def read_requests(
     Consecutive rows with the same request_id form one request. Without that column, every `candidates` rows
     do. Columns that the model does not read are dropped.
     """
-    several = {one.name for one in features if one.multi_valued}
+    several = {feature.name for feature in features if feature.multi_valued}
     objects = _objects(path)
     if objects is not None:
         for context, rows in objects:
             yield _request(context, rows, several)
         return
-    for rows in _grouped(_batches(path), {one.name for one in features}, candidates, path):
+    for rows in _grouped(_batches(path), {feature.name for feature in features}, candidates, path):
         yield _request({}, rows, several)
 
 
@@ -124,13 +124,13 @@ def _objects(path: str) -> Iterator[tuple[Row, list[Row]]] | None:
 
 
 def _requested(file: Path, documents: Iterable[Any]) -> Iterator[tuple[Row, list[Row]]]:
-    for number, one in enumerate(documents):
-        rows = one.get("candidates") if isinstance(one, dict) else None
+    for number, document in enumerate(documents):
+        rows = document.get("candidates") if isinstance(document, dict) else None
         if not rows or not all(isinstance(row, dict) for row in rows):
             raise SourceError(
                 file.name, number, "not a request; expected an object with a context and candidates"
             )
-        yield one.get("context") or {}, rows
+        yield document.get("context") or {}, rows
 
 
 def _documents(file: Path, text: str) -> Iterator[Any]:

@@ -42,8 +42,11 @@ class SyntheticRequests:
         shared = min(round(self.shared * len(features)), len(features) - 1)
         while True:
             yield packed_request(
-                {one.name: self._values(one, 1, rng)[0] for one in features[:shared]},
-                {one.name: self._values(one, self.candidates, rng) for one in features[shared:]},
+                {feature.name: self._values(feature, 1, rng)[0] for feature in features[:shared]},
+                {
+                    feature.name: self._values(feature, self.candidates, rng)
+                    for feature in features[shared:]
+                },
             )
 
     def _values(self, feature: pb.Feature, n: int, rng: np.random.Generator) -> list[Any]:

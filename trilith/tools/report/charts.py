@@ -109,9 +109,12 @@ def line_chart(chart: LineChart) -> str:
             "bands": [{"begin": b.begin, "end": b.end, "label": b.label} for b in chart.bands],
             "levels": [{"y": level.y, "label": level.label} for level in chart.levels],
             "series": [
-                {"name": one.name, "color": one.color, "dashed": one.dashed} for one in chart.series
+                {"name": series.name, "color": series.color, "dashed": series.dashed}
+                for series in chart.series
             ],
-            "data": [[_short(one.xs), _short(one.ys)] for one in chart.series if len(one.xs)],
+            "data": [
+                [_short(series.xs), _short(series.ys)] for series in chart.series if len(series.xs)
+            ],
         }
         if known
         else None,

@@ -35,8 +35,8 @@ def interval_chart(intervals: Sequence[ConfidenceInterval], label: str, x_label:
     shown = intervals[:MOST_INTERVALS]
     if not shown:
         return frame(label, [text("nothing was measured", _LEFT, (TOP + BOTTOM) / 2)])
-    low = min(0.0, *(one.value - (one.margin or 0.0) for one in shown))
-    high = max(0.0, *(one.value + (one.margin or 0.0) for one in shown))
+    low = min(0.0, *(interval.value - (interval.margin or 0.0) for interval in shown))
+    high = max(0.0, *(interval.value + (interval.margin or 0.0) for interval in shown))
     x = axis(low, high, _LEFT, RIGHT)
     step = (BOTTOM - TOP) / len(shown)
     parts = []
@@ -49,19 +49,28 @@ def interval_chart(intervals: Sequence[ConfidenceInterval], label: str, x_label:
     parts.append(element("line", x1=zero, x2=zero, y1=TOP, y2=BOTTOM, class_="mark"))
     middle = (_LEFT + RIGHT) / 2
     parts.append(text(x_label, middle, HEIGHT - 8, text_anchor="middle", class_="label"))
-    for number, one in enumerate(shown):
+    for number, interval in enumerate(shown):
         y = TOP + step * (number + 0.5)
-        name = one.name if len(one.name) <= _NAME_LETTERS else f"{one.name[: _NAME_LETTERS - 1]}…"
+        name = (
+            interval.name
+            if len(interval.name) <= _NAME_LETTERS
+            else f"{interval.name[: _NAME_LETTERS - 1]}…"
+        )
         parts.append(text(name, _LEFT - 10, y + 4, text_anchor="end", class_="note strong"))
-        at, said = x.place(one.value), f"{one.name}: {one.value:+.5f}"
-        if one.margin is not None:
-            ends = x.place(one.value - one.margin), x.place(one.value + one.margin)
-            parts.append(
-                element("line", x1=ends[0], x2=ends[1], y1=y, y2=y, class_=f"line c{one.color}")
+        at, said = x.place(interval.value), f"{interval.name}: {interval.value:+.5f}"
+        if interval.margin is not None:
+            ends = (
+                x.place(interval.value - interval.margin),
+                x.place(interval.value + interval.margin),
             )
-            said += f" ± {one.margin:.5f}"
+            parts.append(
+                element(
+                    "line", x1=ends[0], x2=ends[1], y1=y, y2=y, class_=f"line c{interval.color}"
+                )
+            )
+            said += f" ± {interval.margin:.5f}"
         dot = element("title", said)
-        parts.append(element("circle", dot, cx=at, cy=y, r=4.5, class_=f"bar c{one.color}"))
+        parts.append(element("circle", dot, cx=at, cy=y, r=4.5, class_=f"bar c{interval.color}"))
     return frame(label, parts)
 
 
@@ -122,7 +131,7 @@ def frame(label: str, parts: Iterable[str]) -> str:
 
 def _round_step(step: float) -> float:
     size = 10.0 ** math.floor(math.log10(step))
-    return next(size * each for each in _ROUND_STEPS if size * each >= step * (1 - 1e-9))
+    return next(size * factor for factor in _ROUND_STEPS if size * factor >= step * (1 - 1e-9))
 
 
 def _decimals(step: float) -> int:

@@ -44,8 +44,13 @@ class Plot:
     @classmethod
     def of(cls, title: str, caption: str, chart: LineChart, legend: Sequence[Series] = ()) -> Plot:
         """Plot a line chart. By default, the legend lists its lines in the order of their colors."""
-        lines = legend or sorted(chart.series, key=lambda one: one.color)
-        return cls(title, caption, line_chart(chart), tuple((one.name, one.color) for one in lines))
+        lines = legend or sorted(chart.series, key=lambda series: series.color)
+        return cls(
+            title,
+            caption,
+            line_chart(chart),
+            tuple((series.name, series.color) for series in lines),
+        )
 
 
 @dataclass(frozen=True, slots=True)

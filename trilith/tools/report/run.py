@@ -60,10 +60,10 @@ def course(
     wanted = max(least, examples / most)
     groups: list[list[WindowSummary]] = [[]]
     for window in windows:
-        if sum(each.metrics.examples for each in groups[-1]) >= wanted:
+        if sum(window.metrics.examples for window in groups[-1]) >= wanted:
             groups.append([])
         groups[-1].append(window)
-    if len(groups) > 1 and sum(each.metrics.examples for each in groups[-1]) < wanted:
+    if len(groups) > 1 and sum(window.metrics.examples for window in groups[-1]) < wanted:
         last = groups.pop()
         groups[-1] += last
     return [_point(group) for group in groups if group]

@@ -57,9 +57,9 @@ def loop_plots(run: Run) -> list[Plot]:
         return []
     least = max(_LEAST_REQUESTS, earnings.total().requests / _MOST_STEPS)
     points, times, held = {}, [], Traffic()
-    for start_s, one in earnings.periods(complete=True):
+    for start_s, traffic in earnings.periods(complete=True):
         times.append(start_s)
-        if (held := combined([held, one])).requests >= least:
+        if (held := combined([held, traffic])).requests >= least:
             points[(times[0] + start_s) / 2], times, held = held, [], Traffic()
     plots = []
     for name, meaning in (
@@ -70,7 +70,7 @@ def loop_plots(run: Run) -> list[Plot]:
         ),
     ):
         label = name.replace("_", " ")
-        line = Series(label, [*points], [getattr(one, name) for one in points.values()], 0)
+        line = Series(label, [*points], [getattr(traffic, name) for traffic in points.values()], 0)
         if sum(y is not None for y in line.ys) >= _LEAST_POINTS:
             chart = LineChart(
                 label, "event time, UTC", label, (line,), "{:.4f}", from_zero=True, x_is_time=True
@@ -84,18 +84,18 @@ def _retrieval_plots(run: Run) -> list[Plot]:
     metrics = run.metrics.retrieval
     if metrics is None:
         return []
-    requests = sum(one.summary.requests for one in metrics.windows())
+    requests = sum(window.summary.requests for window in metrics.windows())
     points = metrics.windows(max(_LEAST_REQUESTS, requests / _MOST_STEPS))
     if len(points) < _LEAST_POINTS:
         return []
-    xs = [(one.begin_us + one.end_us) / 2 / (run.record_us or 1e6) for one in points]
+    xs = [(window.begin_us + window.end_us) / 2 / (run.record_us or 1e6) for window in points]
     plots = []
     for title, name, meaning in (
         (f"HR@{metrics.k}", "hit_rate", "The share of events whose item was recommended"),
         (f"NDCG@{metrics.k}", "ndcg", "Like the hit rate, but a hit counts less at a lower rank"),
     ):
-        model = Series("model", xs, [getattr(one.summary, name) for one in points], 0)
-        others = [getattr(one.summary, f"popular_{name}") for one in points]
+        model = Series("model", xs, [getattr(window.summary, name) for window in points], 0)
+        others = [getattr(window.summary, f"popular_{name}") for window in points]
         popular = Series("recently popular", xs, others, 1, dashed=True)
         plots.append(
             Plot.of(
@@ -225,8 +225,8 @@ def speed_plot(history: Sequence[RunProgress]) -> Plot:
         "examples per second",
         [other.elapsed_s for _, other in steps],
         [
-            max(0, other.examples - one.examples) / (other.elapsed_s - one.elapsed_s)
-            for one, other in steps
+            max(0, other.examples - first.examples) / (other.elapsed_s - first.elapsed_s)
+            for first, other in steps
         ],
         0,
     )

@@ -76,8 +76,8 @@ class ProgressivePredictions:
         numbers, offsets = records.sources()
         items = records.item_indices()
         found = [
-            _Rows(one.partition, np.array([one.offset]), np.array([_NO_ITEM]), one.reason)
-            for one in records.rejected
+            _Rows(record.partition, np.array([record.offset]), np.array([_NO_ITEM]), record.reason)
+            for record in records.rejected
         ]
         for number in np.unique(numbers).tolist():
             own = numbers == number
@@ -125,21 +125,21 @@ class ProgressivePredictions:
 
     def _spill_partition(self, partition: str, parts: list[_Rows]) -> None:
         numbering, width = self._numbering(partition), len(self._answers)
-        offsets = np.concatenate([one.offsets for one in parts])
+        offsets = np.concatenate([part.offsets for part in parts])
         records, drawn = np.divmod(offsets, self._offsets_per_record)
         if numbering.order is not None:
             records = numbering.order[records]
         records = records + numbering.first
-        items = np.concatenate([one.items for one in parts])
+        items = np.concatenate([part.items for part in parts])
         values = np.full((len(offsets), width), np.nan, np.float32)
         reasons = np.full(len(offsets), None, object)
         end = 0
-        for one in parts:
-            rows = slice(end, end := end + len(one.offsets))
-            if isinstance(one.predictions, str):
-                reasons[rows] = one.predictions
+        for part in parts:
+            rows = slice(end, end := end + len(part.offsets))
+            if isinstance(part.predictions, str):
+                reasons[rows] = part.predictions
             else:
-                values[rows] = one.predictions.reshape(-1, width)
+                values[rows] = part.predictions.reshape(-1, width)
         batch = pa.RecordBatch.from_pydict(
             {
                 PARTITION: pa.repeat(_title(partition), len(offsets)),
@@ -161,8 +161,8 @@ class ProgressivePredictions:
         if partition not in self._numberings:
             title = _title(partition)
             if title not in self._titles:
-                for one in (*map(_title, self._source.partitions()), title):
-                    self._titles.setdefault(one, len(self._titles))
+                for name in (*map(_title, self._source.partitions()), title):
+                    self._titles.setdefault(name, len(self._titles))
             first = FilePart.named(partition).first
             found = _Numbering(self._titles[title], first, self._order(partition))
             self._numberings[partition] = found

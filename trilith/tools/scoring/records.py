@@ -81,7 +81,7 @@ class ExampleReader:
         self.slate_columns = tuple(filter(has, wanted))
         self.lacks_slates = self._needs_slates and not (self.slate_columns or self.has_items)
         self._event_time = None
-        reads_clock = any(one.reads == "time" for one in self._features.features)
+        reads_clock = any(feature.reads == "time" for feature in self._features.features)
         if reads_clock and isinstance(examples.event_time, EventTimeSpec):
             self._event_time = examples.event_time
         self.lacks_time = self._event_time is not None and (

@@ -110,16 +110,18 @@ def _rows(
     predicted: dict[int, list[str]] = {}
     if examples is not None:
         offsets = chunk.offsets.tolist()
-        each = enumerate(zip(examples.rows.tolist(), examples.items.tolist(), strict=True))
-        found += [(offsets[row], row, item, examples.unusable.get(at)) for at, (row, item) in each]
+        entries = enumerate(zip(examples.rows.tolist(), examples.items.tolist(), strict=True))
+        found += [
+            (offsets[row], row, item, examples.unusable.get(at)) for at, (row, item) in entries
+        ]
         found += [(offsets[row], row, None, why) for row, why in examples.without.items()]
         if len(examples.usable):
             scores: F32 = scorer.score(examples).reshape(-1, len(answers))
             # Convert via strings, which use the fewest digits that identify each float32.
             written = scores.astype(str).tolist()
             predicted = dict(zip(examples.usable.tolist(), written, strict=True))
-    found += [(one.offset, None, None, one.reason) for one in chunk.rejected]
-    records = np.array([one[0] for one in found], np.int64)
+    found += [(record.offset, None, None, record.reason) for record in chunk.rejected]
+    records = np.array([row[0] for row in found], np.int64)
     order = np.argsort(records, kind="stable").tolist()
     rows: dict[str, list[Any]] = {
         RECORD: records[order].tolist(),
@@ -136,4 +138,4 @@ def _rows(
 
 def _texts(chunk: EventChunk, name: str) -> list[str | None]:
     values = map(python_value, chunk.columns.column(name))
-    return [str(one) if isinstance(one, list | dict) else text_of(one) for one in values]
+    return [str(value) if isinstance(value, list | dict) else text_of(value) for value in values]

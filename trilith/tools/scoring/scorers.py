@@ -57,7 +57,7 @@ class ServedScorer:
         features = plan.examples.features
         self._fields = sorted(input_fields(features))
         self._requested = features.request_columns
-        self._clocks = [one.name for one in features.with_fids if one.reads == "time"]
+        self._clocks = [feature.name for feature in features.with_fids if feature.reads == "time"]
         served = client.get_model()
         if {field.name for field in served.features} != set(self._fields):
             raise WrongModelError(
@@ -86,7 +86,7 @@ class ServedScorer:
         fids = np.stack([examples.batch.columns[name].fids for name in self._clocks])
         _, group = np.unique(fids, axis=1, return_inverse=True)
         group = group.reshape(-1)
-        return [np.flatnonzero(group == one) for one in range(int(group.max()) + 1)]
+        return [np.flatnonzero(group == number) for number in range(int(group.max()) + 1)]
 
     def _request(self, examples: ScoringExamples, part: I64) -> F32:
         """Score the examples at indices `part`. An oversized request is split, unless it is one slate."""

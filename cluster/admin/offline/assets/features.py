@@ -41,10 +41,10 @@ def fids_of(name, example):
     feature = INPUTS["ids"][name]
     kind, prefix = feature["kind"], feature["slot"] << 48
     if kind == "cross":
-        members = product(*(fids_of(one, example) for one in feature["of"]))
+        members = product(*(fids_of(member, example) for member in feature["of"]))
         return [
-            reduce(lambda a, b: prefix | _hash(_hash(a) * GOLDEN ^ b) & IDENTITY, one)
-            for one in members
+            reduce(lambda a, b: prefix | _hash(_hash(a) * GOLDEN ^ b) & IDENTITY, combination)
+            for combination in members
         ]
     with _blaming(name):
         if kind == "history":
@@ -58,7 +58,7 @@ def fids_of(name, example):
             values = _several(_value(feature, example), feature["separator"])
         else:
             values = [_single(_value(feature, example))]
-        return [prefix | _identity(_text(one)) for one in values]
+        return [prefix | _identity(_text(value)) for value in values]
 
 
 def numbers_of(example):
@@ -97,7 +97,7 @@ def row_of(table, fid):
         else:
             draws = [_mix(stream + (3 * column + i) * GOLDEN) for i in (1, 2, 3)]
             row[column] = (
-                sum((one >> at & 0xFFFF) - 32_767.5 for one in draws for at in (0, 16, 32, 48))
+                sum((draw >> at & 0xFFFF) - 32_767.5 for draw in draws for at in (0, 16, 32, 48))
                 / 2**16
             )
     return row * np.float32(rules["scale"])
@@ -118,8 +118,8 @@ def _pair_counts(example, numbers):
     fids, counts = _pair_rows()
     rows, found = np.zeros((len(INPUTS["pairs"]["keys"]), counts.shape[1])), []
     for row, (prefix, members) in zip(rows, INPUTS["pairs"]["keys"], strict=True):
-        one, other, *_ = *(_code(member, example, numbers) for member in members), 0, 0
-        fid = np.uint64(prefix | _mix(_mix(one) ^ other) & IDENTITY)
+        first, other, *_ = *(_code(member, example, numbers) for member in members), 0, 0
+        fid = np.uint64(prefix | _mix(_mix(first) ^ other) & IDENTITY)
         if (at := np.searchsorted(fids, fid)) < len(fids) and fids[at] == fid:
             row[:] = counts[at]
     for at in range(1, rows.shape[1], 2):
@@ -244,13 +244,13 @@ def _single(value):
 def _several(given, separator):
     """Return the non-missing values of a multi-valued feature."""
     values = list(given) if isinstance(given, list | tuple) else [given]
-    for one in values:
-        if isinstance(one, str) and BRACKETED.match(one):
-            raise ValueError(f"{one!r:.80} looks like a list in a string; give a JSON array")
+    for value in values:
+        if isinstance(value, str) and BRACKETED.match(value):
+            raise ValueError(f"{value!r:.80} looks like a list in a string; give a JSON array")
     if separator:
-        texts = (one if isinstance(one, str) else _text(one) for one in values)
+        texts = (value if isinstance(value, str) else _text(value) for value in values)
         values = [part.strip() for text in texts for part in text.split(separator)]
-    return [one for one in values if _text(one)]
+    return [value for value in values if _text(value)]
 
 
 def _statistic(feature, name, example):

@@ -13,11 +13,11 @@ SESSION = onnxruntime.InferenceSession(HERE / "model.onnx")
 
 def predict(examples):
     """Return float32[examples, labels]. Each example maps columns to values. Raises ValueError for an unusable value."""
-    if not all(isinstance(one, Mapping) for one in examples):
+    if not all(isinstance(example, Mapping) for example in examples):
         raise ValueError("each example must be a JSON object that maps column names to values")
-    feed = {"numbers": np.array([numbers_of(one) for one in examples], np.float32)}
+    feed = {"numbers": np.array([numbers_of(example) for example in examples], np.float32)}
     for name, field in INPUTS["ids"].items():
-        fids = [fids_of(name, one) for one in examples]
+        fids = [fids_of(name, example) for example in examples]
         longest = field["longest"] or max(1, *map(len, fids))
         rows = np.zeros((len(examples), longest, INPUTS["width"]), np.float32)
         for at, own in enumerate(fids):
@@ -25,7 +25,7 @@ def predict(examples):
         feed[f"rows:{name}"] = rows if field["pooling"] else rows[:, 0]
         feed[f"lengths:{name}"] = np.array([*map(len, fids)], np.int64)
         feed[f"fids:{name}"] = np.array([(own or [0])[0] for own in fids], np.uint64).view(np.int64)
-    return SESSION.run(None, {one.name: feed[one.name] for one in SESSION.get_inputs()})[0]
+    return SESSION.run(None, {node.name: feed[node.name] for node in SESSION.get_inputs()})[0]
 
 
 if __name__ == "__main__":

@@ -186,7 +186,7 @@ def at_rest(run: LocalRun) -> None:
     """Wait until the workers stand still, as an operator who paused training wants them to."""
     members = run.coordinator.job.members
     until(
-        lambda: all(one.phase == "held" for one in members.workers().values()),
+        lambda: all(worker.phase == "held" for worker in members.workers().values()),
         "all workers stand still",
     )
 

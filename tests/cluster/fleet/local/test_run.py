@@ -231,7 +231,7 @@ def test_progress_is_told_while_it_goes_on() -> None:
         last = run.run()
     assert len(reported) > 5
     assert reported[-1] == last
-    assert [one.finished for one in reported] == [False] * (len(reported) - 1) + [True]
+    assert [progress.finished for progress in reported] == [False] * (len(reported) - 1) + [True]
     assert all(a.examples <= b.examples for a, b in itertools.pairwise(reported))
     assert last.examples == 6_000
     assert last.rows == last.rows_admitted - last.rows_expired

@@ -153,10 +153,10 @@ def test_every_impression_is_learned_once(
     until(lambda: sum(newest(tmp_path).positions.values()) >= len(shown) * TOP, "all is learned")
     code, _, rest = new.end(signal.SIGTERM)
     assert code == 0, rest
-    assert Counter(one["request_id"] for one in records(file, "examples")) == dict.fromkeys(
+    assert Counter(record["request_id"] for record in records(file, "examples")) == dict.fromkeys(
         shown, TOP
     )
-    examples = [(one["request_id"], one["item"]) for one in records(file, "examples")]
+    examples = [(record["request_id"], record["item"]) for record in records(file, "examples")]
     assert Counter(examples) == Counter(list(joined(file)))
     # Of the folder itself; the workers read it through the service, under the same names.
     plan, manifest = job.plan(), newest(tmp_path)
@@ -164,7 +164,7 @@ def test_every_impression_is_learned_once(
     assert [position > 0 for position in manifest.positions.values()] == [True, True]
     assert counts(tmp_path, plan, manifest) == Occurrences(plan).up_to(manifest.positions)
     earned = metrics_of(state_in(manifest), plan.train.metrics).earnings.total()
-    clicks = sum(one["click"] for one in records(file, "examples"))
+    clicks = sum(record["click"] for record in records(file, "examples"))
     assert (earned.requests, earned.clicks) == (len(shown), clicks)
     [own] = drawn
     assert own.tls is not None

@@ -29,7 +29,9 @@ if TYPE_CHECKING:
 
 RUNNING = JobPoll("first", None, ())
 FAILED_TO_START = JobPoll("next", "starting", (), failure=RuntimeError("a defect"))
-SERVING, NOT_READY = ({"is_answering": one, "is_behind": False} for one in (True, False))
+SERVING, NOT_READY = (
+    {"is_answering": answering, "is_behind": False} for answering in (True, False)
+)
 
 
 class Cluster:
@@ -71,7 +73,7 @@ class Cluster:
     def find_replicas(self, _: str) -> list[FoundReplica]:
         self._ask_head()
         handle = SimpleNamespace(standing=None)
-        return [FoundReplica("replica", 0, 0, handle, one) for one in self.states]
+        return [FoundReplica("replica", 0, 0, handle, state) for state in self.states]
 
     def end_run(self, *_: object) -> None:
         self.is_ended = True

@@ -34,7 +34,7 @@ def rejection(address: str, deadline_s: float = 10.0) -> str:
 
 
 def ray_children() -> set[int]:
-    return {one.pid for one in psutil.Process().children() if "ray" in one.name()}
+    return {child.pid for child in psutil.Process().children() if "ray" in child.name()}
 
 
 @pytest.mark.parametrize("scheme", ["", "ray://"])

@@ -29,15 +29,17 @@ def test_each_replica_knows_the_clicks_and_pages_of_the_other(cluster, tmp_path,
         "--plain",
         deadline_s=400,
     )
-    one, other = sites = [*map(Site, server.wait_for(r"serving HTTP at (\S+), (\S+)").groups())]
+    main_site, other = sites = [
+        *map(Site, server.wait_for(r"serving HTTP at (\S+), (\S+)").groups())
+    ]
     for site in sites:
         site.wait_for_items(len(ITEMS))
-    first = one.slate("ada", 15)
+    first = main_site.slate("ada", 15)
     assert sorted(
         first["items"] + other.slate("ada", 15, page=first["next_page"])["items"]
     ) == sorted(ITEMS)
     other.click(first, first["items"][0])
-    one.post(EVENTS, [{"item": "new"}, {"user": "ada", "item": first["items"][1]}])
+    main_site.post(EVENTS, [{"item": "new"}, {"user": "ada", "item": first["items"][1]}])
     left = {*ITEMS, "new"} - {*first["items"][:2]}
     until(lambda: all({*site.everything("ada")} == left for site in sites), "the events count")
     code, _, rest = server.end(signal.SIGTERM)

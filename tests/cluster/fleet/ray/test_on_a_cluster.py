@@ -81,7 +81,9 @@ def _nothing_is_left(cluster: Cluster) -> Iterator[None]:
         from ray.util.placement_group import placement_group_table
 
         assert ray.util.list_named_actors() == []
-        groups = [one for one in placement_group_table().values() if one["state"] != "REMOVED"]
+        groups = [
+            group for group in placement_group_table().values() if group["state"] != "REMOVED"
+        ]
         assert groups == []
 
 
@@ -408,7 +410,8 @@ def until_named(named: set[str]) -> None:
 
     def have_been_seen() -> bool:
         named.difference_update(
-            " ".join(one.info["cmdline"] or ()).strip() for one in psutil.process_iter(["cmdline"])
+            " ".join(process.info["cmdline"] or ()).strip()
+            for process in psutil.process_iter(["cmdline"])
         )
         return not named
 

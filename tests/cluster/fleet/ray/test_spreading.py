@@ -65,7 +65,7 @@ class Ray:
         return {node: {"CPU": cpus - used[node]} for node, cpus in there.items()}
 
     def _place(self, room) -> bool:
-        free, nodes = {node: one["CPU"] for node, one in self._free().items()}, []
+        free, nodes = {node: resources["CPU"] for node, resources in self._free().items()}, []
         for _ in range(room.processes):
             able = [node for node in free if free[node] >= room.needs.num_cpus]
             able = [node for node in able if room.apart == "preferred" or node not in nodes]

@@ -115,7 +115,7 @@ def test_tasks_write_the_same_bytes_in_other_processes_although_one_is_killed(
             on_progress=lambda *pair: progress.append(pair),
             run_tasks=run_tasks,
         )
-        files = {one.name: location.read(one.name) for one in location.list(BASES)}
+        files = {file.name: location.read(file.name) for file in location.list(BASES)}
         return sizes, made, progress[-1], files
 
     assert rewrite(there, logged) == rewrite(here, run_in_place)

@@ -52,8 +52,8 @@ class MappedTable:
         self._file: TableFile = file
         # The opener may send the file to other processes.
         self._stored = opener(DataFile(file.partition, file.path, file.filesystem), raw)
-        self._columns = {one.name: one for one in columns}
-        self.schema = pa.schema([(one.name, one.type) for one in columns])
+        self._columns = {column.name: column for column in columns}
+        self.schema = pa.schema([(column.name, column.type) for column in columns])
         self.n_rows = self._stored.n_rows
 
     def batches(
@@ -66,7 +66,7 @@ class MappedTable:
         # Without any column, the number of rows would be lost.
         for first, batch in self._stored.batches(sorted(wanted) or [(fields[0].name,)], begin):
             arrays = dict(zip(batch.schema.names, batch.columns, strict=True))
-            mapped = [_values(one, arrays, batch.num_rows) for one in bound.values()]
+            mapped = [_values(column, arrays, batch.num_rows) for column in bound.values()]
             yield first, pa.RecordBatch.from_arrays(mapped, names=list(bound))
 
     def _bind(self, column: Column, fields: Sequence[Any], prefix: str) -> _Binding:
@@ -81,17 +81,19 @@ class MappedTable:
     def _bind_children(self, column: Column, stored: Any, prefix: str) -> _Binding:
         inner = child_fields(stored.type)
         if pt.is_struct(column.type) and pt.is_struct(stored.type):
-            children = [self._bind(one, inner, prefix) for one in column.children]
+            children = [self._bind(child, inner, prefix) for child in column.children]
         elif len(inner) == len(column.children) and not pt.is_struct(stored.type):
             pairs = zip(column.children, inner, strict=True)
-            children = [self._bind_children(one, own, prefix) for one, own in pairs]
+            children = [self._bind_children(child, own, prefix) for child, own in pairs]
         else:
             children = []
-        return _Binding(column, stored, children={one.column.name: one for one in children})
+        return _Binding(column, stored, children={child.column.name: child for child in children})
 
     def _find(self, column: Column, fields: Sequence[Any], name: str) -> Any:
         by_id = {
-            int(one.metadata[FIELD_ID]): one for one in fields if FIELD_ID in (one.metadata or {})
+            int(candidate.metadata[FIELD_ID]): candidate
+            for candidate in fields
+            if FIELD_ID in (candidate.metadata or {})
         }
         if by_id and column.field_id is not None:
             return by_id.get(column.field_id)
@@ -102,10 +104,10 @@ class MappedTable:
                 f"{self._file} has no field IDs, and column {name} was renamed or replaced. Set the table "
                 "property schema.name-mapping.default, or rewrite the file",
             )
-        found = [one for one in fields if one.name in column.stored_names]
+        found = [candidate for candidate in fields if candidate.name in column.stored_names]
         if not found and column.ignores_case:
-            names = {one.lower() for one in column.stored_names}
-            found = [one for one in fields if one.name.lower() in names]
+            names = {name.lower() for name in column.stored_names}
+            found = [candidate for candidate in fields if candidate.name.lower() in names]
         return found[0] if found else None
 
 
@@ -130,7 +132,7 @@ def _values(binding: _Binding, arrays: Mapping[str, Any], rows: int) -> Any:
 def _is_unchanged(binding: _Binding) -> bool:
     children = binding.children.values()
     if children and pt.is_struct(binding.stored.type):
-        stored = [one.stored.name if one.stored is not None else None for one in children]
+        stored = [child.stored.name if child.stored is not None else None for child in children]
         if not stored == list(binding.children) == binding.stored.type.names:
             return False
     return all(map(_is_unchanged, children))
@@ -143,13 +145,13 @@ def _mapped(binding: _Binding, array: Any) -> Any:
     nulls = array.is_null() if array.null_count else None
     if pt.is_struct(array.type):
         arrays = {name: array.field(name) for name in array.type.names}
-        members = [_values(one, arrays, len(array)) for one in children]
+        members = [_values(child, arrays, len(array)) for child in children]
         return pa.StructArray.from_arrays(members, list(binding.children), mask=nulls)
     if pt.is_fixed_size_list(array.type):
         array = array.cast(pa.list_(array.type.value_type))
     # Arrow accepts a mask only with offsets that are not a slice.
     offsets: Any = pc.add(array.offsets, pa.scalar(0, array.offsets.type))
     if pt.is_map(array.type):
-        keys, items = (_mapped(one, array.values.field(i)) for i, one in enumerate(children))
+        keys, items = (_mapped(child, array.values.field(i)) for i, child in enumerate(children))
         return pa.MapArray.from_arrays(offsets, keys, items, mask=nulls)
     return type(array).from_arrays(offsets, _mapped(children[0], array.values), mask=nulls)

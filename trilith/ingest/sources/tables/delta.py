@@ -78,7 +78,9 @@ class _Table:
         fields = json.loads(table.schema().to_json())["fields"]
         self._columns = [_column(*pair, mode) for pair in zip(fields, schema, strict=True)]
         # Partition values and statistics are logged under physical names.
-        self._logged = {name: one for one in self._columns for name in one.stored_names or ()}
+        self._logged = {
+            name: column for column in self._columns for name in column.stored_names or ()
+        }
 
     def current(self) -> LakeTable:
         actions: Any = pa.table(self._table.get_add_actions())
@@ -102,18 +104,18 @@ class _Table:
         names = [
             name for name in ("path", "num_records", "partition") if name in actions.schema.names
         ]
-        types = {one.name: one.type for one in self._columns}
+        types = {column.name: column.type for column in self._columns}
         return [
             TableFile(
-                *self._locate(one["path"]),
-                one.get("num_records"),
+                *self._locate(action["path"]),
+                action.get("num_records"),
                 {
                     name: pa.scalar(value, types[name])
-                    for name, value in (one.get("partition") or {}).items()
+                    for name, value in (action.get("partition") or {}).items()
                     if name in types
                 },
             )
-            for one in actions.select(names).to_pylist()
+            for action in actions.select(names).to_pylist()
         ]
 
     def _deleted(self, actions: Any) -> Mapping[str, I64]:
@@ -156,7 +158,7 @@ class _Table:
     def _commits(self) -> Iterator[Commit]:
         for newest in range(self._table.version(), -1, -_COMMITS_AT_ONCE):
             versions = range(newest, max(-1, newest - _COMMITS_AT_ONCE), -1)
-            paths = [f"{self._folder.root}/{DELTA_LOG}/{one:020}.json" for one in versions]
+            paths = [f"{self._folder.root}/{DELTA_LOG}/{version:020}.json" for version in versions]
             # Object stores fetch these concurrently.
             for content in self._folder.filesystem.cat_ranges(paths, None, None, on_error="return"):
                 if isinstance(content, FileNotFoundError):  # it has expired
@@ -169,16 +171,20 @@ class _Table:
 
     def _commit(self, actions: Sequence[Any]) -> Commit:
         adds, removes = (
-            {unquote(one[kind]["path"]): one[kind] for one in actions if one.get(kind)}
+            {unquote(action[kind]["path"]): action[kind] for action in actions if action.get(kind)}
             for kind in ("add", "remove")
         )
-        is_compaction = not any(one["dataChange"] for one in (*adds.values(), *removes.values()))
+        is_compaction = not any(
+            action["dataChange"] for action in (*adds.values(), *removes.values())
+        )
         if is_compaction and not removes:  # only the metadata of files changed
             return Commit((), ())
         # A file that gets another deletion vector is removed and added again.
-        added = [self._file(one) for path, one in adds.items() if path not in removes]
-        removed = [self._file(one) for path, one in removes.items() if path not in adds]
-        info: Any = next((one["commitInfo"] for one in actions if one.get("commitInfo")), {})
+        added = [self._file(action) for path, action in adds.items() if path not in removes]
+        removed = [self._file(action) for path, action in removes.items() if path not in adds]
+        info: Any = next(
+            (action["commitInfo"] for action in actions if action.get("commitInfo")), {}
+        )
         inserted, updated = (0, 0) if is_compaction else _row_counts(info)
         return Commit(added, removed, inserted, updated, is_compaction)
 
@@ -207,7 +213,7 @@ class _Table:
             values = [(logged.get(side) or {}).get(name) for side in ("minValues", "maxValues")]
             if has_bounds(column.type) and None not in values:
                 with suppress(pa.ArrowException, OverflowError):
-                    low, high = (_parsed(str(one), column.type).as_py() for one in values)
+                    low, high = (_parsed(str(value), column.type).as_py() for value in values)
                     is_time = pa.types.is_timestamp(column.type)
                     found[column.name] = (
                         (low - _TRUNCATION, high + _TRUNCATION) if is_time else (low, high)

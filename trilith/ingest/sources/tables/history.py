@@ -73,7 +73,7 @@ class CommitHistory:
 
     def _find(self, known: Callable[[], Mapping[int, TableFile]], after: int) -> int | None:
         while True:
-            index = next((one for one in known() if one > after), None)
+            index = next((version for version in known() if version > after), None)
             if index is not None or not self._load():
                 return index
 
@@ -123,7 +123,10 @@ class CommitHistory:
 
 def _by_partition(commit: Commit) -> Sequence[Commit]:
     """Split a commit that only rewrites existing rows into one commit per table partition, if possible."""
-    if not commit.only_copies or len({one.layout for one in (*commit.added, *commit.removed)}) != 1:
+    if (
+        not commit.only_copies
+        or len({file.layout for file in (*commit.added, *commit.removed)}) != 1
+    ):
         return [commit]
     groups: dict[Hashable, tuple[list[TableFile], list[TableFile]]] = defaultdict(lambda: ([], []))
     for side, files in enumerate((commit.added, commit.removed)):

@@ -135,9 +135,9 @@ class _Table:
                 "the table has equality delete files, which are not supported. Apply them with "
                 "rewrite_data_files, and remove the dangling deletes"
             ) from error
-        deletes = {one.file_path: one for task in tasks for one in task.delete_files}
+        deletes = {file.file_path: file for task in tasks for file in task.delete_files}
         formats = {
-            one.file_format.name for one in (*(task.file for task in tasks), *deletes.values())
+            file.file_format.name for file in (*(task.file for task in tasks), *deletes.values())
         }
         if other := formats - {"PARQUET", "PUFFIN"}:
             raise SourceSpecError(
@@ -177,10 +177,10 @@ class _Table:
         from pyiceberg.transforms import IdentityTransform
 
         found = {}
-        for place, one in enumerate(self._metadata.specs()[file.spec_id].fields):
-            name = self._schema.find_column_name(one.source_id)
-            if name is not None and isinstance(one.transform, IdentityTransform):
-                kind = self._arrow(self._schema.find_type(one.source_id))
+        for place, field in enumerate(self._metadata.specs()[file.spec_id].fields):
+            name = self._schema.find_column_name(field.source_id)
+            if name is not None and isinstance(field.transform, IdentityTransform):
+                kind = self._arrow(self._schema.find_type(field.source_id))
                 found[name] = pa.scalar(file.partition[place], kind)
         return found
 
@@ -190,14 +190,17 @@ class _Table:
         from pyiceberg.conversions import from_bytes
 
         found = {}
-        for one in self._schema.fields:
-            kind = self._arrow(one.field_type)
-            stored = [(side or {}).get(one.field_id) for side in (lower, upper)]
+        for field in self._schema.fields:
+            kind = self._arrow(field.field_type)
+            stored = [(side or {}).get(field.field_id) for side in (lower, upper)]
             if has_bounds(kind):
                 # Bounds of a promoted column keep their earlier width.
                 with suppress(struct.error, ValueError):
-                    low, high = (from_bytes(one.field_type, value) for value in stored if value)
-                    found[one.name] = (pa.scalar(low, kind).as_py(), pa.scalar(high, kind).as_py())
+                    low, high = (from_bytes(field.field_type, value) for value in stored if value)
+                    found[field.name] = (
+                        pa.scalar(low, kind).as_py(),
+                        pa.scalar(high, kind).as_py(),
+                    )
         return found
 
     def _columns(self) -> Sequence[Column]:
@@ -207,20 +210,24 @@ class _Table:
         stored: dict[int, Sequence[str]] = {}
         if mapping is not None:
             fields = list(mapping.root)
-            for one in fields:
-                stored[one.field_id] = one.names
-                fields += one.fields
-            return [self._column(one, defaultdict(tuple, stored)) for one in self._schema.fields]
+            for field in fields:
+                stored[field.field_id] = field.names
+                fields += field.fields
+            return [
+                self._column(field, defaultdict(tuple, stored)) for field in self._schema.fields
+            ]
         # Without a name mapping, a name identifies a column only if the two have always belonged together.
-        pairs = {pair for one in self._metadata.schemas for pair in index_name_by_id(one).items()}
+        pairs = {
+            pair for schema in self._metadata.schemas for pair in index_name_by_id(schema).items()
+        }
         current = index_name_by_id(self._schema)
         earlier = pairs - {*current.items()}
         ids, names = {number for number, _ in earlier}, {name for _, name in earlier}
         unchanged = {
-            number: None if number in ids or current.get(number) in names else [one.name]
-            for number, one in index_by_id(self._schema).items()
+            number: None if number in ids or current.get(number) in names else [field.name]
+            for number, field in index_by_id(self._schema).items()
         }
-        return [self._column(one, unchanged) for one in self._schema.fields]
+        return [self._column(field, unchanged) for field in self._schema.fields]
 
     def _column(self, field: Any, stored: Mapping[int, Sequence[str] | None]) -> Column:
         kind, arrow = field.field_type, self._arrow(field.field_type)
@@ -240,13 +247,13 @@ class _Table:
             type=arrow,
             stored_names=stored[field.field_id],
             field_id=field.field_id,
-            children=[self._column(one, stored) for one in children],
+            children=[self._column(child, stored) for child in children],
             default=field.initial_default,
         )
 
     def _commits(self) -> Iterator[Commit]:
         """Yield the table's commits, newest first, merging a delete and an append from the same transaction."""
-        times = [one.timestamp_ms for one in self._metadata.metadata_log]
+        times = [entry.timestamp_ms for entry in self._metadata.metadata_log]
         append: Commit | None = None
         append_ms = 0
         for snapshot in self._snapshots():
@@ -278,7 +285,7 @@ class _Table:
             if entry.snapshot_id == snapshot.snapshot_id
         ]
         added, removed = (
-            [self._file(one.data_file) for one in entries if one.status.name == status]
+            [self._file(entry.data_file) for entry in entries if entry.status.name == status]
             for status in ("ADDED", "DELETED")
         )
         commit = Commit(added, removed)
@@ -291,8 +298,8 @@ class _Table:
         """Yield the current snapshot and its ancestors. Expired ones are looked up in earlier metadata files."""
         from pyiceberg.table.metadata import TableMetadataUtil
 
-        known = {one.snapshot_id: one for one in self._metadata.snapshots}
-        earlier = [one.metadata_file for one in self._metadata.metadata_log]
+        known = {snapshot.snapshot_id: snapshot for snapshot in self._metadata.snapshots}
+        earlier = [entry.metadata_file for entry in self._metadata.metadata_log]
         number = self._metadata.current_snapshot_id
         while number in known:
             yield known[number]
@@ -304,7 +311,7 @@ class _Table:
                         metadata = TableMetadataUtil.parse_raw(metadata_text(raw.read()))
                 except (IndexError, FileNotFoundError):
                     return
-                known |= {one.snapshot_id: one for one in metadata.snapshots}
+                known |= {snapshot.snapshot_id: snapshot for snapshot in metadata.snapshots}
             number = known[number].parent_snapshot_id
 
 
@@ -314,9 +321,9 @@ def deleted_records(io: Any, deletes: Iterable[Any], names: Mapping[str, str]) -
     from pyiceberg.table.puffin import PuffinFile
 
     found: dict[str, list[I64]] = defaultdict(list)
-    for one in deletes:
-        with io.new_input(one.file_path).open() as raw:
-            if one.file_format.name == "PUFFIN":
+    for delete in deletes:
+        with io.new_input(delete.file_path).open() as raw:
+            if delete.file_format.name == "PUFFIN":
                 for vector in deletion_vectors_from_puffin_file(PuffinFile(raw.read())):
                     found[vector.referenced_data_file].append(vector.to_vector().to_numpy())
                 continue

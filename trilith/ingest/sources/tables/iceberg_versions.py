@@ -93,10 +93,15 @@ def _newest(filesystem: Any, log: str, names: list[str]) -> str:
         if name not in superseded:
             versions.append(_read(filesystem, log, name))
             superseded.update(versions[-1].earlier)
-    heads = [one for one in versions if one.name not in superseded]
-    newest = max(heads, key=lambda one: (one.written_ms, _number(one.name), len(one.snapshots)))
-    own = [one for one in versions if one.table == newest.table]
-    created_ms = min(time for one in own for time in (one.written_ms, *one.earlier.values()))
+    heads = [version for version in versions if version.name not in superseded]
+    newest = max(
+        heads,
+        key=lambda version: (version.written_ms, _number(version.name), len(version.snapshots)),
+    )
+    own = [version for version in versions if version.table == newest.table]
+    created_ms = min(
+        time for version in own for time in (version.written_ms, *version.earlier.values())
+    )
     for other in heads:
         # A table with another UUID was dropped if it ended before this one began.
         is_past = (
@@ -119,10 +124,12 @@ def _read(filesystem: Any, log: str, name: str) -> _Version:
         table=metadata.get("table-uuid"),
         written_ms=metadata["last-updated-ms"],
         snapshot=metadata.get("current-snapshot-id"),
-        snapshots=frozenset(one["snapshot-id"] for one in metadata.get("snapshots") or ()),
+        snapshots=frozenset(
+            snapshot["snapshot-id"] for snapshot in metadata.get("snapshots") or ()
+        ),
         earlier={
-            one["metadata-file"].rpartition("/")[2]: one["timestamp-ms"]
-            for one in metadata.get("metadata-log") or ()
+            entry["metadata-file"].rpartition("/")[2]: entry["timestamp-ms"]
+            for entry in metadata.get("metadata-log") or ()
         },
     )
 

@@ -100,7 +100,7 @@ class LakeTable:
 
     @property
     def schema(self) -> pa.Schema:
-        return pa.schema([(one.name, one.type) for one in self.columns])
+        return pa.schema([(column.name, column.type) for column in self.columns])
 
     def lacking(self, names: Sequence[str]) -> list[str]:
         """Return the names in `names` that are neither columns of the table nor possible nested fields."""

@@ -71,7 +71,8 @@ def open_catalog_table(identifier: str, catalog: str | Mapping[str, str | bool |
     """Open an Iceberg table through a catalog, given by its name or its properties. Raises SourceSpecError."""
     given = {"name": catalog} if isinstance(catalog, str) else catalog
     properties = {
-        name: one if isinstance(one, str) else json.dumps(one) for name, one in given.items()
+        name: value if isinstance(value, str) else json.dumps(value)
+        for name, value in given.items()
     }
     secrets = [
         secret
@@ -141,4 +142,4 @@ def _holds_only_iceberg_data(filesystem: Any, root: str) -> bool:
         return False
     with filesystem.open(first, "rb") as raw:
         fields: Any = pq.read_schema(raw)
-    return all(FIELD_ID in (one.metadata or {}) for one in fields)
+    return all(FIELD_ID in (field.metadata or {}) for field in fields)

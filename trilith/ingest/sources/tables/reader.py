@@ -82,7 +82,7 @@ class LakeTableReader:
                 if marks:
                     columns.append(arrow_array(np.any(marks, axis=0)))
                     names.append(_SKIPPED)
-                rejected = [one for one in chunk.rejected if one.offset not in skipped]
+                rejected = [record for record in chunk.rejected if record.offset not in skipped]
                 yield replace(
                     chunk,
                     columns=pa.RecordBatch.from_arrays(columns, names=names),

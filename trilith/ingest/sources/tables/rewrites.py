@@ -66,8 +66,8 @@ class Rewrites:
         if index not in self._masks:
             ancestry = self._ancestry(index)
             if self._is_in_storage(ancestry):
-                for one in ancestry.commits:
-                    self._masks[one] = self._masks.get(one) or self._by_content(one)
+                for ancestor in ancestry.commits:
+                    self._masks[ancestor] = self._masks.get(ancestor) or self._by_content(ancestor)
             else:
                 self._masks[index] = self._by_statistics(index, ancestry)
         return self._masks[index].get(name, False)
@@ -77,8 +77,8 @@ class Rewrites:
         names, is_updated = {file.partition}, False
         for index in range(removed_at, -1, -1):
             commit = self.history[index]
-            if removed := names.intersection(one.partition for one in commit.removed):
-                names = (names - removed) | {one.partition for one in commit.added}
+            if removed := names.intersection(file.partition for file in commit.removed):
+                names = (names - removed) | {file.partition for file in commit.added}
                 is_updated |= commit.only_updates
         kept = _joined(
             np.delete(self._rows.hashes(self._live[name], is_updated), self._deleted.get(name, []))
@@ -112,15 +112,15 @@ class Rewrites:
         if self._uniform[index]:
             return None
         commits, read = self._upstream(index, lambda _: True), set()
-        for one in commits:
-            names = (file.partition for file in self.history[one].removed)
+        for ancestor in commits:
+            names = (file.partition for file in self.history[ancestor].removed)
             read |= {name for name in names if self._position(name) is not None}
         if has_lost_files and self.history.is_before_log(commits[0]):
             return read
         is_exact = self._is_in_storage(self._ancestry(index)) and all(
-            self._is_trained(file, one)
-            for one in commits
-            for file in self.history[one].removed
+            self._is_trained(file, ancestor)
+            for ancestor in commits
+            for file in self.history[ancestor].removed
             if file.partition in read
         )
         return read if read and not is_exact else None
@@ -143,8 +143,8 @@ class Rewrites:
         commit = self.history[removed_at]
         if records is not None or not commit.is_compaction:
             return False
-        read = sum(self._position(one.partition) or 0 for one in commit.removed)
-        return read == sum(one.records or -read for one in commit.added)
+        read = sum(self._position(file.partition) or 0 for file in commit.removed)
+        return read == sum(file.records or -read for file in commit.added)
 
     def _source(self, file: TableFile, removed_at: int) -> bool | int:
         """Return True if a removed file was trained on, else the index of the commit that added it.
@@ -160,9 +160,9 @@ class Rewrites:
         """List a commit and the earlier commits that wrote the files that it rewrote, oldest first."""
         found, stack = {index}, [index]
         while stack:
-            one = stack.pop()
-            for file in self.history[one].removed:
-                source = self._source(file, one)
+            current = stack.pop()
+            for file in self.history[current].removed:
+                source = self._source(file, current)
                 if not isinstance(source, bool) and source not in found and follow(source):
                     found.add(source)
                     stack.append(source)
@@ -176,26 +176,30 @@ class Rewrites:
         """Use the table's log to find commits whose added rows are either all trained on or all new."""
         if index in self._uniform:
             return
-        for one in self._upstream(index, lambda other: other not in self._uniform):
-            commit = self.history[one]
-            states = {self._state(file, one) for file in commit.removed}
+        for ancestor in self._upstream(index, lambda other: other not in self._uniform):
+            commit = self.history[ancestor]
+            states = {self._state(file, ancestor) for file in commit.removed}
             if states <= {False}:
-                self._uniform[one] = False
+                self._uniform[ancestor] = False
             else:
-                self._uniform[one] = True if states == {True} and commit.only_copies else None
+                self._uniform[ancestor] = True if states == {True} and commit.only_copies else None
 
     def _ancestry(self, index: int) -> _Ancestry:
-        found = _Ancestry(self._upstream(index, lambda one: self._uniform[one] is None))
-        for one in found.commits:
-            for file in self.history[one].removed:
-                state = self._state(file, one)
+        found = _Ancestry(self._upstream(index, lambda ancestor: self._uniform[ancestor] is None))
+        for ancestor in found.commits:
+            for file in self.history[ancestor].removed:
+                state = self._state(file, ancestor)
                 if state is not None:
-                    (found.old if state else found.new).append(self.history.described(file, one))
+                    (found.old if state else found.new).append(
+                        self.history.described(file, ancestor)
+                    )
         return found
 
     def _is_in_storage(self, ancestry: _Ancestry) -> bool:
         commits = [self.history[index] for index in ancestry.commits]
-        return all(self.exists(file) for one in commits for file in (*one.removed, *one.added))
+        return all(
+            self.exists(file) for commit in commits for file in (*commit.removed, *commit.added)
+        )
 
     def _by_content(self, index: int) -> Mapping[str, Bool]:
         """Compare row hashes to mask the already trained rows in each file that a commit added."""
@@ -208,21 +212,21 @@ class Rewrites:
             trained = np.broadcast_to(mask, len(hashes))
             old.append(hashes[trained])
             new.append(hashes[~trained])
-        each = [self._rows.hashes(file, commit.only_updates) for file in commit.added]
-        added = _joined(each)
+        per_file = [self._rows.hashes(file, commit.only_updates) for file in commit.added]
+        added = _joined(per_file)
         inherited = ~among(added, _joined(new))
         inherited[inherited] = among(added[inherited], _joined(old))
-        masks = np.split(inherited, np.cumsum([len(one) for one in each])[:-1])
+        masks = np.split(inherited, np.cumsum([len(hashes) for hashes in per_file])[:-1])
         return {file.partition: mask for file, mask in zip(commit.added, masks, strict=True)}
 
     def _by_statistics(self, index: int, ancestry: _Ancestry) -> Mapping[str, Bool]:
         """Use row counts and min/max values to mask the already trained rows in each added file."""
-        commits = [self.history[one] for one in ancestry.commits]
-        inserted = _total([one.inserted for one in commits])
+        commits = [self.history[ancestor] for ancestor in ancestry.commits]
+        inserted = _total([commit.inserted for commit in commits])
         new_rows = _total([inserted, *(file.records for file in ancestry.new)])
         # An update can move a row out of the old bounds, where it looks like a new one.
-        most_outside = _total([new_rows, *(one.updated for one in commits)])
-        only_copies = all(one.only_copies for one in commits)
+        most_outside = _total([new_rows, *(commit.updated for commit in commits)])
+        only_copies = all(commit.only_copies for commit in commits)
         old, new = common_bounds(ancestry.old), common_bounds(ancestry.new) if only_copies else {}
         may_be_old, may_be_new = {}, {}
         for file in filter(self.exists, self.history[index].added):
@@ -231,9 +235,9 @@ class Rewrites:
                 (within(rows, old), within(rows, new)) for rows in self._rows.read(file, names)
             ]
             if pairs:
-                may_be_old[file.partition] = np.concatenate([one for one, _ in pairs])
-                may_be_new[file.partition] = np.concatenate([one for _, one in pairs])
-        if new_rows == 0 or most_outside == sum(int((~one).sum()) for one in may_be_old.values()):
+                may_be_old[file.partition] = np.concatenate([mask for mask, _ in pairs])
+                may_be_new[file.partition] = np.concatenate([mask for _, mask in pairs])
+        if new_rows == 0 or most_outside == sum(int((~mask).sum()) for mask in may_be_old.values()):
             return may_be_old
         return {name: mask & ~may_be_new[name] for name, mask in may_be_old.items()}
 

@@ -48,11 +48,14 @@ def has_bounds(kind: pa.DataType) -> bool:
 
 def common_bounds(files: Sequence[TableFile]) -> Bounds:
     """Return each column's minimum and maximum over all files, if every file has statistics for the column."""
-    each = [file.bounds() for file in files]
+    per_file = [file.bounds() for file in files]
     return {
-        name: (min(one[name][0] for one in each), max(one[name][1] for one in each))
-        for name in (each[0] if each else ())
-        if all(name in one for one in each)
+        name: (
+            min(bounds[name][0] for bounds in per_file),
+            max(bounds[name][1] for bounds in per_file),
+        )
+        for name in (per_file[0] if per_file else ())
+        if all(name in bounds for bounds in per_file)
     }
 
 
@@ -63,7 +66,7 @@ def within(rows: pa.RecordBatch, bounds: Bounds) -> Bool:
         values = _plain(rows[name])
         limits = (low, high + _LAST_CHARACTER if isinstance(high, str) else high)
         with suppress(pa.ArrowException, OverflowError, TypeError):  # the file has another type
-            lowest, highest = (pa.scalar(one, values.type) for one in limits)
+            lowest, highest = (pa.scalar(limit, values.type) for limit in limits)
             fits: Any = pc.and_(pc.greater_equal(values, lowest), pc.less_equal(values, highest))
             inside &= fits.fill_null(True).to_numpy(zero_copy_only=False)
     return inside

@@ -124,7 +124,7 @@ class TableSource:
         self._live = {file.partition: file for file in table.files}
         self._gone = {name for name in learned if self._own(name) not in self._live}
         # The name in `learned` of each file.
-        self._read_as = {one: name for name in self._gone for one in _file_names(name)}
+        self._read_as = {file_name: name for name in self._gone for file_name in _file_names(name)}
         self._read_as |= {self._own(name): name for name in learned}
         self.reader: Reader = self._ordered(LakeTableReader(table, self._select, self._opener))
         self._rows = LakeRows(table, self._select)
@@ -171,7 +171,7 @@ class TableSource:
         found = set()
         for file, index in self._rewrites.unfinished():
             successors = (
-                self._read_as.get(one.partition) for one in self._rewrites.history[index].added
+                self._read_as.get(file.partition) for file in self._rewrites.history[index].added
             )
             if self._rewrites.exists(file):
                 found.add(self._read_as[file.partition])
@@ -195,18 +195,18 @@ class TableSource:
                 by_commit[index] = self._rewrites.untraceable(name, has_lost_files=bool(lost))
             if (read := by_commit[index]) is not None:
                 files.append(file)
-                sources |= {self._read_as[one] for one in read}
+                sources |= {self._read_as[partition] for partition in read}
         if not files:
             return
         if self._event_time is not None:
             old = sum(
-                int(self._rows.until(one, self._event_time, newest_us).sum()) for one in files
+                int(self._rows.until(file, self._event_time, newest_us).sum()) for file in files
             )
             if not old:
                 return
             if old == sum(self._learned[name] for name in sources or lost):
                 self._names |= {
-                    one.partition: f"{one.partition}~after-{newest_us}" for one in files
+                    file.partition: f"{file.partition}~after-{newest_us}" for file in files
                 }
                 self._notes.append(
                     f"Skipping {old} rows in {len(files)} rewritten files of the table. The files that they replaced are no "

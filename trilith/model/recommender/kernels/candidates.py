@@ -50,10 +50,10 @@ def add_candidates(
     """
     requests = counts.shape[0]
     size, most = keys.shape[0] // requests, items.shape[0] // requests
-    each = offered.shape[0] // requests
+    per_request = offered.shape[0] // requests
     for r in range(requests):
         left = limit
-        for i in range(r * each, (r + 1) * each):
+        for i in range(r * per_request, (r + 1) * per_request):
             item = load(offered, i)
             store(found, i, np.int64(-1))
             if item < 0 or left == 0:
