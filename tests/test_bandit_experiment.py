@@ -32,7 +32,7 @@ class GoodFirst:
         self.batches.append(len(outcomes))
 
 
-def test_the_best_ranking_scores_100_until_tastes_change():
+def test_optimal_ranking_scores_100_until_preferences_change():
     clicks = play(SLATES, Rules(200, tastes_change=True), GoodFirst, 1)
     assert percent_of_oracle(clicks[:5]) == pytest.approx(100)
     assert percent_of_oracle(clicks[5:]) < 60
@@ -61,14 +61,14 @@ def test_the_biased_log_has_true_propensities():
 
 
 @pytest.mark.parametrize("name", ["vw", "linucb", "thompson"])
-def test_a_peer_learns_from_numeric_and_categorical_context(name):
+def test_baseline_library_learns_from_numeric_and_categorical_context(name):
     if name == "vw":
         pytest.importorskip("vowpalwabbit")
     clicks = play(load_world(SYNTHETIC), Rules(1_000), AGENTS[name][1], 1)
     assert percent_of_oracle(clicks[5:]) > 75  # one feature alone gives 50
 
 
-def test_a_world_is_read_from_its_file(tmp_path, monkeypatch):
+def test_simulated_world_is_loaded_from_its_file(tmp_path, monkeypatch):
     monkeypatch.setattr(streams, "DATA", tmp_path)
     (tmp_path / "worlds").mkdir()
     table = pa.table({"age": [1.0, 2.0], "liked": [[0, 2], []]})

@@ -20,18 +20,18 @@ if TYPE_CHECKING:
     from pathlib import Path
 
 
-def test_every_benchmark_that_it_names_is_there() -> None:
+def test_every_listed_benchmark_exists() -> None:
     assert all(importlib.util.find_spec(f"benchmarks.{name}") for name in NAMES)
 
 
 @pytest.mark.system
-def test_it_says_how_a_benchmark_ended() -> None:
+def test_runner_reports_each_benchmarks_outcome() -> None:
     assert run(["true"], 60.0) is None
     assert run([sys.executable, "-c", "raise SystemExit(3)"], 60.0) == "exited with code 3"
 
 
 @pytest.mark.system
-def test_one_that_hangs_is_ended_with_its_servers(tmp_path: Path) -> None:
+def test_hung_benchmark_is_killed_with_its_servers(tmp_path: Path) -> None:
     script = f"trap '' INT; sleep 600 & echo $! > {tmp_path}/pid; wait"
     assert "did not finish within 1 s" in str(run(["sh", "-c", script], 1.0, grace_s=0.1))
     pid = int((tmp_path / "pid").read_text())
@@ -45,7 +45,7 @@ def test_one_that_hangs_is_ended_with_its_servers(tmp_path: Path) -> None:
     until(has_ended, "the end of its child")
 
 
-def test_the_steady_time_excludes_the_warm_up() -> None:
+def test_steady_state_time_excludes_the_warm_up() -> None:
     marks = [(0, 0.0), (1_024, 30.0), (65_536, 40.0), (565_536, 44.0), (1_065_536, 50.0)]
     assert steady_us(marks) == pytest.approx(10.0)
 
@@ -63,12 +63,12 @@ def test_a_comparison_is_the_median_of_the_ratios_within_rounds() -> None:
 @pytest.mark.parametrize(
     "kind", ["logistic", "fm", "pairs", "deepfm", "statistics", "matched", "rowwise"]
 )
-def test_each_row_of_trilith_is_a_valid_job(kind: str, tmp_path: Path) -> None:
+def test_each_trilith_benchmark_configuration_is_a_valid_job(kind: str, tmp_path: Path) -> None:
     job = job_of(parse_row(f"{kind}-csv-2shards@before"), tmp_path / "log.csv")
     assert parse_job(json.dumps(job), folder=tmp_path).settings.train.shards == 2
 
 
-def test_a_missing_peer_is_reported_with_the_command_that_installs_it(
+def test_missing_baseline_library_is_reported_with_its_install_command(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setattr(sys, "argv", ["peers", "matched/tfra", "--folder", str(tmp_path)])

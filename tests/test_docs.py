@@ -79,7 +79,7 @@ def commands(page: Path) -> Iterator[list[str]]:
 
 
 @pytest.mark.parametrize("page", PAGES, ids=str)
-def test_every_link_leads_somewhere(page: Path) -> None:
+def test_every_link_resolves(page: Path) -> None:
     for path, anchor in _LINK.findall(FENCE.sub("", text_of(page))):
         target = (ROOT / page).parent / path if path else ROOT / page
         assert target.exists(), path
@@ -87,7 +87,7 @@ def test_every_link_leads_somewhere(page: Path) -> None:
 
 
 @pytest.mark.parametrize("page", PAGES, ids=str)
-def test_every_command_and_option_is_there(page: Path) -> None:
+def test_every_documented_command_and_option_exists(page: Path) -> None:
     for name, *words in commands(page):
         command, path = _PROGRAMS[name], [name]
         while words and (inner := getattr(command, "commands", {}).get(words[0])) is not None:
@@ -100,7 +100,7 @@ def test_every_command_and_option_is_there(page: Path) -> None:
 
 
 @pytest.mark.parametrize("page", PAGES, ids=str)
-def test_every_name_that_a_program_imports_is_there(page: Path) -> None:
+def test_every_name_imported_in_examples_exists(page: Path) -> None:
     for _, language, block in FENCE.findall(text_of(page)):
         for node in ast.walk(ast.parse(block)) if language == "python" else ():
             if isinstance(node, ast.ImportFrom) and (node.module or "").startswith("trilith"):
@@ -151,7 +151,7 @@ def unknown_keys(value: Any, schema: Mapping[str, Any], definitions: Mapping[str
 
 
 @pytest.mark.parametrize("page", PAGES, ids=str)
-def test_every_key_of_a_job_file_is_there(page: Path) -> None:
+def test_every_documented_job_file_key_exists(page: Path) -> None:
     schema = job_schema()
     for _, language, block in FENCE.findall(text_of(page)):
         part = yaml.safe_load(block) if language == "yaml" else None
@@ -159,7 +159,7 @@ def test_every_key_of_a_job_file_is_there(page: Path) -> None:
             assert unknown_keys(part, schema, schema["$defs"]) == set()
 
 
-def test_every_path_that_the_architecture_names_is_there() -> None:
+def test_every_path_in_the_architecture_doc_exists() -> None:
     named = sorted(set(_PATH.findall(text_of(Path("docs/architecture.md")))))
     assert named
     assert [path for path in named if not (ROOT / path).exists()] == []
@@ -170,7 +170,7 @@ def test_the_readme_lists_every_page_of_the_manual() -> None:
     assert manual - {path for path, _ in _LINK.findall(text_of(Path("README.md")))} == set()
 
 
-def test_every_decision_is_in_the_index() -> None:
+def test_every_adr_is_in_the_index() -> None:
     listed = re.findall(
         r"^\| \[\d+\]\((.*?)\) \| (.*) \|$", text_of(Path("docs/adr/README.md")), re.MULTILINE
     )
@@ -179,5 +179,5 @@ def test_every_decision_is_in_the_index() -> None:
     assert listed == [(page.name, title) for page, title in zip(pages, titles, strict=True)]
 
 
-def test_the_architecture_is_short() -> None:
+def test_architecture_doc_is_short() -> None:
     assert len(text_of(Path("docs/architecture.md")).splitlines()) <= 300

@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 
 
 @pytest.mark.parametrize("name", CLAIMS)
-def test_the_page_shows_what_the_command_wrote(name: str) -> None:
+def test_doc_page_shows_the_generated_results(name: str) -> None:
     page = PAGE.read_text("utf-8")
     found = json.loads((PAGE.with_suffix("") / f"{name}.json").read_text("utf-8"))
     assert found["command"] == f"python -m experiments {name}"
@@ -29,23 +29,23 @@ def test_the_page_shows_what_the_command_wrote(name: str) -> None:
     assert f"](evidence/{name}.png)" in page
 
 
-def test_a_page_without_a_place_for_a_table_is_rejected() -> None:
+def test_page_without_a_table_placeholder_is_rejected() -> None:
     with pytest.raises(ValueError, match="experiment: sync"):
         with_tables("# Evidence\n", "sync", {"command": "", "over": "", "tables": []})
 
 
-def test_an_interval_is_that_of_students_t() -> None:
+def test_confidence_interval_uses_students_t() -> None:
     """With four degrees of freedom t is 2.78, to the two places that its table has."""
     found = mean([1, 2, 3, 4, 5])
     assert (found.value, found.margin) == pytest.approx((3, 2.78 * 0.5**0.5))
 
 
-def test_differences_are_taken_seed_by_seed() -> None:
+def test_differences_are_paired_by_seed() -> None:
     assert str(gain([1, 11, 21], [2, 12, 22], 1)) == "−1.0 ± 0.0"
     assert str(change([11, 22, 33], [10, 20, 30])) == "+10.0 ± 0.0 %"
 
 
-def test_gauc_counts_the_pairs_within_pages() -> None:
+def test_gauc_counts_pairs_within_slates() -> None:
     rng = np.random.default_rng(1)
     predicted, labels, pages = (
         rng.integers(0, 4, 300),
@@ -70,7 +70,7 @@ def test_the_bootstrap_over_days_gives_the_usual_interval() -> None:
 
 
 @pytest.mark.system
-def test_one_without_its_data_is_told_of_and_the_others_run(tmp_path: Path) -> None:
+def test_experiment_without_data_is_reported_and_the_others_still_run(tmp_path: Path) -> None:
     done = subprocess.run(
         [
             sys.executable,
@@ -99,7 +99,7 @@ def test_one_without_its_data_is_told_of_and_the_others_run(tmp_path: Path) -> N
 
 
 @pytest.mark.system
-def test_the_released_command_of_exploration_needs_no_data(tmp_path: Path) -> None:
+def test_released_exploration_command_needs_no_data(tmp_path: Path) -> None:
     only = "--only", "warm", "coverage", "open-bandit"
     done = subprocess.run(
         [sys.executable, "-m", "experiments.bandit", "--quick", "--out", tmp_path, *only],

@@ -35,7 +35,7 @@ def test_the_selected_tests_fill_the_budget_and_cover_each_file_that_fits() -> N
         assert 250 <= count * TAKES_S[kind] <= 400
 
 
-def test_a_long_test_is_selected_by_a_large_budget_or_once_it_is_known_to_be_short() -> None:
+def test_long_test_is_selected_with_a_large_budget_or_once_measured_as_short() -> None:
     assert CASES[-1] not in run(900.0, {})[0]
     assert CASES[-1] in run(2_700.0, {})[0]
     assert CASES[-1] in run(900.0, {"hour.py::test": 130.0})[0]

@@ -21,7 +21,7 @@ SUBPACKAGES = sorted(
 
 
 @pytest.mark.parametrize("package", ["trilith", *SUBPACKAGES])
-def test_a_package_states_its_job_and_an_interface_that_exists(package: str) -> None:
+def test_each_package_documents_its_purpose_and_an_existing_interface(package: str) -> None:
     job, _, interface = (import_module(package).__doc__ or "").partition("Interface:")
     names = re.findall(r"`([^`]+)`", interface)
     assert job.strip()

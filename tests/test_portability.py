@@ -52,7 +52,7 @@ def test_only_one_module_makes_calls_that_differ_between_platforms():
     assert [file.name for file in files if calls.search(file.read_text())] == ["system.py"]
 
 
-def test_memory_files_need_neither_pythons_function_nor_huge_pages(monkeypatch):
+def test_memory_files_work_without_os_memfd_create_or_huge_pages(monkeypatch):
     monkeypatch.delattr(os, "memfd_create", raising=False)
     monkeypatch.setattr(mmap, "MADV_HUGEPAGE", 9_999, raising=False)  # the kernel rejects it
     parcel = Parcel("value")
@@ -63,7 +63,7 @@ def test_memory_files_need_neither_pythons_function_nor_huge_pages(monkeypatch):
 
 
 @pytest.mark.parametrize("how", ["madvise", "mmap", "writing"])
-def test_a_replica_clears_the_index_buffer_that_it_leaves(monkeypatch, how):
+def test_replica_clears_its_retired_index_buffer(monkeypatch, how):
     monkeypatch.setattr(system, "IS_LINUX", how != "mmap")
     if how == "writing":
         monkeypatch.setattr(mmap, "MADV_DONTNEED", 9_999)
@@ -126,7 +126,7 @@ def test_the_tightest_limit_on_address_space_applies(tmp_path, monkeypatch):
         assert address_space_limit(tmp_path) == size
 
 
-def test_limited_address_space_lowers_only_capacities_that_the_user_did_not_set(monkeypatch):
+def test_address_space_limit_lowers_only_default_capacities(monkeypatch):
     monkeypatch.setattr(memory, "table_bytes", lambda: 1 << 20)
     assert memory.reserved_rows(SPEC) == 8_192
     assert memory.reserved_rows(replace(SPEC, capacity_rows=10**6)) == 10**6

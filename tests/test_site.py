@@ -44,7 +44,7 @@ def url(site: Path) -> Iterator[str]:
         server.shutdown()
 
 
-def test_every_page_is_there(site: Path) -> None:
+def test_every_page_is_built(site: Path) -> None:
     built = [
         page.with_name("index.html") if page.stem == "README" else page.with_suffix(".html")
         for page in PAGES
@@ -52,7 +52,7 @@ def test_every_page_is_there(site: Path) -> None:
     assert [page for page in built if not (site / page).exists()] == []
 
 
-def test_every_link_leads_somewhere_and_nothing_is_loaded_from_elsewhere(site: Path) -> None:
+def test_every_link_resolves_and_no_external_resources_are_loaded(site: Path) -> None:
     texts = {page: page.read_text("utf-8") for page in site.rglob("*.html") if page.stem != "404"}
     for page, text in texts.items():
         for tag, target in set(re.findall(r'<(\w+) [^>]*?(?:href|src)="([^"]*)"', text)):
@@ -65,7 +65,7 @@ def test_every_link_leads_somewhere_and_nothing_is_loaded_from_elsewhere(site: P
                 assert not anchor or f'id="{anchor}"' in texts[there], (page, target)
 
 
-def test_the_reference_has_all_that_the_package_offers(site: Path) -> None:
+def test_api_reference_covers_all_public_names(site: Path) -> None:
     text = (site / "docs/reference/api.html").read_text("utf-8")
     adapters = [
         f"{module}.{name}"

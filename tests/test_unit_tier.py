@@ -43,7 +43,7 @@ OFFENSES = {
 
 
 @pytest.mark.parametrize("name", OFFENSES)
-def test_an_offense_fails_the_test(name):
+def test_unit_tier_violation_fails_the_test(name):
     offend, message = OFFENSES[name]
     with pytest.raises(pytest.fail.Exception, match=message), guarded():
         offend()
@@ -60,6 +60,6 @@ def test_a_system_test_reads_the_real_clock():
     assert before_us <= SystemClock().now_us() <= time.time_ns() // 1_000
 
 
-def test_the_home_directory_is_not_the_users():
+def test_home_directory_is_isolated_from_the_user():
     assert Path.home() != Path(pwd.getpwuid(os.getuid()).pw_dir)
     assert Path.home().name.startswith("trilith-home-")

@@ -69,14 +69,14 @@ def clone(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     return folder
 
 
-def test_a_later_commit_has_a_higher_version_also_in_one_second_or_by_a_slow_clock(clone) -> None:
+def test_later_commit_has_a_higher_version_despite_equal_or_skewed_timestamps(clone) -> None:
     found = [commit(clone, FIRST_S + later_s) for later_s in (9, 9, 9, 9, 2, 86_400)]
     public = [Version(version.public) for version in found]
     assert public == sorted({*public})
     assert Version("0.1.0") < found[0] < found[-1] < Version(RELEASE)
 
 
-def test_a_shallow_clone_an_archive_and_a_tree_that_is_told_have_the_version_of_the_clone(
+def test_shallow_clone_archive_and_env_override_give_the_same_version(
     clone, tmp_path, monkeypatch
 ) -> None:
     version = str(commit(clone, FIRST_S + 60))
@@ -92,7 +92,7 @@ def test_a_shallow_clone_an_archive_and_a_tree_that_is_told_have_the_version_of_
         build_of(clone)
 
 
-def test_a_tree_without_git_goes_by_its_newest_source_and_not_by_a_clone_around_it(clone) -> None:
+def test_tree_without_git_uses_its_newest_source_and_ignores_an_outer_repo(clone) -> None:
     tree = clone / "vendored"
     shutil.copytree(clone / "trilith", tree / "trilith")
     found = []
@@ -103,7 +103,7 @@ def test_a_tree_without_git_goes_by_its_newest_source_and_not_by_a_clone_around_
     assert found[1].local == "unknown"
 
 
-def test_changes_that_are_not_committed_have_a_version_between_two_commits(clone) -> None:
+def test_uncommitted_changes_get_a_version_between_two_commits(clone) -> None:
     found, file = [commit(clone, FIRST_S + 1)], clone / "trilith" / "new.py"
     file.touch()
     for at_s in (4_000_000_000, 4_000_000_001):
@@ -113,7 +113,7 @@ def test_changes_that_are_not_committed_have_a_version_between_two_commits(clone
     assert found == sorted({*found})
 
 
-def test_the_tag_is_the_release_and_what_follows_is_higher(clone, tmp_path) -> None:
+def test_tag_gives_the_release_version_and_later_commits_are_higher(clone, tmp_path) -> None:
     git(clone, "tag", f"v{RELEASE}")
     assert build_of(clone) == (RELEASE, git(clone, "rev-parse", "HEAD")[:8])
     assert stamped(archived(clone, tmp_path / "archive")) == RELEASE
@@ -123,7 +123,7 @@ def test_the_tag_is_the_release_and_what_follows_is_higher(clone, tmp_path) -> N
         build_of(clone)
 
 
-def test_both_commands_name_the_commit() -> None:
+def test_both_commands_print_the_commit() -> None:
     version, commit = running()
     if (ROOT / ".git").exists():
         assert commit == git(ROOT, "-c", "safe.directory=*", "rev-parse", "HEAD")[:8]

@@ -9,7 +9,7 @@ import pytest
 
 
 @pytest.mark.parametrize("extra", ["sklearn", "river"])
-def test_a_missing_library_names_the_extra(extra, monkeypatch):
+def test_missing_library_error_names_the_extra_to_install(extra, monkeypatch):
     monkeypatch.delitem(sys.modules, f"trilith.{extra}", raising=False)
     for module in (extra, f"{extra}.base"):
         monkeypatch.setitem(sys.modules, module, None)

@@ -58,14 +58,14 @@ def purchases(count: int | None) -> Iterator[dict[str, Any]]:
         }
 
 
-def test_a_job_learns_from_given_events_with_a_feature_of_its_own() -> None:
+def test_job_trains_on_passed_events_with_a_custom_feature() -> None:
     found = trilith.Job(JOB).train(purchases(2_000))
     assert found.examples == 2_000
     assert found.log_loss is not None
     assert found.log_loss < 0.05
 
 
-def test_a_generator_without_end_is_learned_while_the_model_answers() -> None:
+def test_job_trains_on_an_endless_generator_while_serving() -> None:
     with trilith.Job(JOB).serve(purchases(None)) as loop:
         loop.wait_for(examples=500)
         items: list[dict[str, FeatureValue]] = [
@@ -82,7 +82,7 @@ def test_a_generator_without_end_is_learned_while_the_model_answers() -> None:
             loop.feedback("a", "lamp")
 
 
-def test_what_goes_wrong_in_given_events_is_raised() -> None:
+def test_errors_in_passed_events_are_raised() -> None:
     def broken() -> Iterator[dict[str, Any]]:
         yield from purchases(3)
         raise ConnectionError("the shop has closed")
@@ -91,13 +91,13 @@ def test_what_goes_wrong_in_given_events_is_raised() -> None:
         loop.wait_for(examples=4)
 
 
-def test_a_function_that_fails_or_is_not_there_is_named() -> None:
+def test_failing_or_missing_function_is_named_in_the_error() -> None:
     gone = {"band": {"function": "shop_features:gone", "of": {"price": "number"}}}
     with pytest.raises(JobFileError, match=r"computed\.band: .*cannot be imported"):
         trilith.Job({**JOB, "computed": gone}).train(purchases(1))
 
 
-def test_slips_in_a_program_are_explained() -> None:
+def test_api_misuse_raises_explanatory_errors() -> None:
     nameless = {"band": {"function": lambda price: price, "of": {"price": "number"}}}
     with pytest.raises(SpecError, match="at the top of a module"):
         trilith.Job({**JOB, "computed": nameless}).train(purchases(1))

@@ -45,7 +45,7 @@ def job_keys(**keys):
 @pytest.mark.parametrize("loss", ["logistic", "fake_negative_weighted"])
 # Fake negatives arrive before their positives, so these rows really are grouped by label.
 @pytest.mark.filterwarnings("ignore:.*the order of the rows predicts")
-def test_it_learns_a_numeric_context_from_its_own_choices(loss):
+def test_bandit_learns_a_numeric_context_from_its_own_choices(loss):
     model, rng = trilith.Model(label="click", bandit=BANDIT, loss=loss), np.random.default_rng(1)
     clicks = []
     for _ in range(20):
@@ -63,7 +63,7 @@ def test_it_learns_a_numeric_context_from_its_own_choices(loss):
     assert np.mean(clicks[-150:]) > 0.8
 
 
-def test_an_item_is_less_certain_in_a_context_that_has_not_seen_it():
+def test_item_uncertainty_is_higher_in_an_unseen_context():
     log = {"device": ["web"] * 400, "item": [0] * 400, "click": [0, 1] * 200}
     model, bound = trilith.Model(label="click", bandit=BANDIT).fit(log), trilith.Ucb()
     seen, unseen = (
@@ -83,7 +83,7 @@ def test_an_item_is_less_certain_in_a_context_that_has_not_seen_it():
         ({"kind": "vector", "size": 12}, np.eye(12)[:2].tolist()),
     ],
 )
-def test_a_new_item_borrows_from_its_attributes(entry, values):
+def test_new_item_is_scored_from_its_attributes(entry, values):
     features = {"user": "categorical", "item": "categorical", "trait": entry}
     listed = {} if "attribute_of" in entry else {"attributes": ["trait"]}
     log = [
@@ -106,7 +106,7 @@ def test_shards_and_restarts_do_not_change_the_model(tmp_path):
         np.testing.assert_array_equal(variant.predict(visits(50, 3)), model.predict(visits(50, 3)))
 
 
-def test_it_works_with_statistics_histories_calibration_and_recommend():
+def test_bandit_works_with_statistics_histories_calibration_and_recommend():
     features = {"income": "numeric", "device": "categorical", "item": "categorical"}
     model = trilith.Model(
         label="click",
@@ -122,7 +122,7 @@ def test_it_works_with_statistics_histories_calibration_and_recommend():
         assert model.recommend(context, 1, include_had=True, request_id=1).items == (str(item),)
 
 
-def test_it_needs_no_context_and_corrects_for_the_position():
+def test_bandit_needs_no_context_and_corrects_position_bias():
     rng = np.random.default_rng(1)
     item = rng.integers(2, size=4_000)
     position = item ^ (rng.random(4_000) < 0.2)
@@ -155,7 +155,7 @@ def test_several_workers_train_a_model_as_good_as_one(tmp_path):
     assert errors[1] < 1.05 * errors[0]
 
 
-def test_priors_that_concurrent_workers_pushed_past_their_bounds_act_as_the_bounds():
+def test_priors_pushed_out_of_bounds_by_concurrent_workers_are_clamped():
     predictor = (
         trilith.Model(label="click", bandit=BANDIT).fit(visits(100))._fitted.engine.predictor
     )
@@ -195,7 +195,7 @@ def test_crosses_and_heads_inherit_expiry_and_admission(tmp_path):
         ({"cluster": {"staleness": 2}}, "leave staleness out"),
     ],
 )
-def test_settings_that_cannot_apply_are_rejected(keys, message, tmp_path):
+def test_inapplicable_settings_are_rejected(keys, message, tmp_path):
     with pytest.raises(JobFileError, match=message):
         job_of(job_keys(**keys), tmp_path)
 

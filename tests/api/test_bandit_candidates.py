@@ -58,7 +58,7 @@ def test_choose_warns_once_if_it_contradicts_the_inferred_attributes():
 
 @pytest.mark.parametrize("item", ["sku", "item"])
 @pytest.mark.parametrize("share", [{}, {"random_share": 0.5}])
-def test_a_repeated_candidate_changes_neither_the_slate_nor_its_propensities(item, share):
+def test_duplicate_candidate_changes_neither_slate_nor_propensities(item, share):
     keys = {"bandit": {"item": item}} if item == "sku" else {"kind": "logistic"}
     serve = share | ({} if item == "sku" else {"uncertainty": True})
     model = trilith.Model(label="click", serve=serve, **keys)
@@ -73,7 +73,7 @@ def test_a_repeated_candidate_changes_neither_the_slate_nor_its_propensities(ite
         assert found.propensities == pytest.approx(expected.propensities)
 
 
-def test_only_candidates_that_name_the_same_item_are_repeats():
+def test_only_candidates_with_the_same_item_are_duplicates():
     model = trilith.Model("logistic", label="click")
     model.fit({"item": ["a"] * 400, "source": ["x", "y"] * 200, "click": [0, 1] * 200})
 
@@ -84,7 +84,7 @@ def test_only_candidates_that_name_the_same_item_are_repeats():
     assert chosen({"item": "a"}) == chosen({}) == chosen({}, item=[None, ""]) == [1, 0]
 
 
-def test_a_single_place_explores_the_variants_of_an_item():
+def test_single_position_slate_explores_the_variants_of_an_item():
     model = trilith.Model("logistic", label="click")
     model.fit({"item": ["a"] * 400, "image": ["x", "y"] * 200, "click": [0, 1] * 200})
     candidates = {"item": ["a"] * 3, "image": ["x", "y", "y"]}

@@ -37,7 +37,7 @@ def job_of(kind):
     return trilith.Job(keys | MODELS[kind])
 
 
-def test_overlapping_users_keep_the_limit_until_the_last_one_ends():
+def test_thread_limit_holds_until_the_last_overlapping_context_exits():
     first, second = one_blas_thread(), one_blas_thread()
     first.__enter__()
     second.__enter__()

@@ -104,7 +104,7 @@ def test_a_model_its_copies_and_its_server_choose_the_same_slates(keys, tmp_path
         assert {row["served_randomly"] for row in own} == {slate.is_random}
 
 
-def test_every_client_can_ask_for_places_and_explore_recommendations(tmp_path):
+def test_every_client_can_request_slates_and_explore_recommendations(tmp_path):
     model = new().fit(log())
     expected = model.recommend(CONTEXT, 3, explore=Explore(), request_id="r", exclude=[9])
     with served(model, tmp_path) as (server, client, rows):
@@ -147,7 +147,7 @@ def test_every_client_can_ask_for_places_and_explore_recommendations(tmp_path):
 @pytest.mark.parametrize(
     "label", ["click", {"column": "stars", "loss": "squared"}, ["click", "buy"]]
 )
-def test_a_model_without_uncertainty_shows_its_best_predictions(label):
+def test_model_without_uncertainty_chooses_greedily(label):
     data = log()
     model = new("deepfm", label=label, serve={}).fit(
         data | {"stars": data["item"], "buy": 1 - data["click"]}
@@ -171,7 +171,7 @@ def test_a_model_with_its_own_uncertainty_explores_by_default(monkeypatch):
     assert model.similar(3, context=CONTEXT).slate is None
 
 
-def test_an_untrained_model_chooses_without_fixing_its_features():
+def test_untrained_model_chooses_without_freezing_its_features():
     model, other = (trilith.Model(label="click", serve={"uncertainty": True}) for _ in range(2))
     assert len({tuple(model.choose({"age": 1}, ITEMS, 4).candidates) for _ in range(9)}) > 1
     assert model.partial_fit(log()).digest() == other.fit(log()).digest()

@@ -6,7 +6,7 @@ import pytest
 import trilith
 
 
-def test_a_longer_log_continues_a_shorter_one_and_the_seed_changes_it():
+def test_longer_log_extends_a_shorter_one_and_depends_on_the_seed():
     short = trilith.synthetic_clicks(1)
     assert trilith.synthetic_clicks(np.int64(2))[:10_000].equals(short)
     assert not trilith.synthetic_clicks(1, seed=1).equals(short)
@@ -21,6 +21,6 @@ def test_the_log_spans_its_days_in_order_and_new_items_keep_arriving():
 
 
 @pytest.mark.parametrize("wrong", [{"days": 0}, {"days": 1.5}, {"days": "7"}, {"seed": -1}])
-def test_an_invalid_argument_is_named(wrong):
+def test_invalid_argument_is_named_in_the_error(wrong):
     with pytest.raises(trilith.SpecError, match=f"{next(iter(wrong))} must be an integer"):
         trilith.synthetic_clicks(**wrong)

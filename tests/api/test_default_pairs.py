@@ -51,7 +51,7 @@ def test_learn_one_selects_pairs_from_its_first_records(table, monkeypatch):
     ],
     ids=str,
 )
-def test_some_settings_leave_pair_counts_out(settings):
+def test_some_settings_disable_pair_counts(settings):
     assert "pairs" not in trilith.Model(**settings).settings
 
 
@@ -63,6 +63,6 @@ def test_a_warm_start_takes_the_pairs_of_the_earlier_model(table, tmp_path):
     assert second.metrics["auc"] > 0.95
 
 
-def test_lists_alone_have_nothing_to_count():
+def test_pair_counts_are_off_with_only_list_features():
     model = trilith.Model().fit({"tags": [["a"], ["b", "c"]] * 50}, [0, 1] * 50)
     assert model.settings["pairs"] == "off"

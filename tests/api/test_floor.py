@@ -67,7 +67,7 @@ def reference(predictions, labels, weights):
         count, positives = count + weight, positives + weight * label
 
 
-def test_the_kernel_engages_on_noise_and_lets_go_like_its_reference():
+def test_floor_kernel_engages_on_noise_and_releases_like_the_reference():
     rng = np.random.default_rng(0)
     own, weights = rng.uniform(0.1, 0.9, 3_000).astype(np.float32), rng.integers(0, 3, 3_000)
     labels = rng.random(3_000) < np.where(np.arange(3_000) // 1_000 == 1, 0.5, own)
@@ -95,7 +95,7 @@ def test_extreme_samples_leave_the_state_finite_and_nan_visible():
         ("fm", {}, {"slates": {"column": "slate"}}),
     ],
 )
-def test_noise_costs_only_a_few_nats_and_the_verdict_reports_the_floor(kind, train, keys):
+def test_loss_on_noise_is_bounded_and_the_verdict_reports_the_floor(kind, train, keys):
     on = fitted(table(), kind, train=train, **keys)
     off = fitted(table(), kind, train={**train, "floor": False}, **keys)
     assert regret(on) < 8 < 20 < regret(off)
@@ -153,7 +153,7 @@ def test_the_guard_sees_the_predictions_without_the_floor():
     assert seen(True) == seen(False) != []
 
 
-def test_the_diagnosis_reports_a_model_that_rests_on_the_floor():
+def test_diagnosis_reports_a_model_that_relies_on_the_floor():
     assert "train.floor" in fitted(table(50_000))._fitted.engine.progress().underperformance.text
 
 
@@ -161,7 +161,7 @@ def test_the_diagnosis_reports_a_model_that_rests_on_the_floor():
     "keys",
     [{"dense": {"optimizer": {"kind": "sgd"}}}, {"label": {"column": "y", "loss": "squared"}}],
 )
-def test_the_recipe_says_why_a_model_has_no_floor(keys):
+def test_recipe_explains_why_a_model_has_no_floor(keys):
     engine = fitted(table(100), **keys)._fitted.engine
     assert engine.progress().recipe["floor"]["summary"] == "off"
     assert FLOOR not in engine.shards[0].pull_dense()

@@ -29,7 +29,7 @@ def warns(pattern):
     return pytest.warns(trilith.DataWarning, match=pattern)
 
 
-def test_a_table_its_files_and_init_get_the_same_kinds(tmp_path):
+def test_tables_files_and_init_infer_the_same_feature_kinds(tmp_path):
     genres = [f"g{item % 3}|g{item % 7}" for item in ITEM]
     table = pa.table(LOG | {"x1": 1.0 * ITEM, "age": NOISE, "genres": genres})
     expected = USUAL | {"x1": "categorical", "age": "numeric", "genres": "multi_valued"}
@@ -48,16 +48,16 @@ def test_a_table_its_files_and_init_get_the_same_kinds(tmp_path):
     ("values", "kind"),
     [(NOISE, "categorical"), (1.0 * NOISE, "numeric"), ((NOISE / 7).astype(str), "categorical")],
 )
-def test_in_doubt_the_type_decides_and_the_model_asks(values, kind):
+def test_ambiguous_column_gets_its_kind_from_its_dtype_with_a_warning(values, kind):
     with warns(f"x: treated as {kind}, but.*`features`"):
         assert kinds(model_of(features=None).fit(LOG | {"x": values}))["x"] == kind
 
 
-def test_floats_without_values_stay_numeric():
+def test_all_null_float_column_stays_numeric():
     assert kinds(model_of(features=None).fit(LOG | {"x": np.nan * NOISE}))["x"] == "numeric"
 
 
-def test_whole_floats_that_the_label_follows_stay_numeric():
+def test_integer_valued_floats_correlated_with_the_label_stay_numeric():
     with warns("treated as numeric"):
         model = trilith.Model(loss="squared").fit({"x": 1.0 * NOISE}, 3 * NOISE)
     assert kinds(model)["x"] == "numeric"
@@ -70,7 +70,7 @@ def test_a_column_with_other_settings_keeps_the_kind_of_its_type():
 
 
 @pytest.mark.parametrize("keys", [{"known_at": "x"}, {"statistics": {"mean": ["x"]}}], ids=str)
-def test_a_column_with_another_role_is_no_feature(keys):
+def test_column_with_another_role_is_not_a_feature(keys):
     assert kinds(model_of(features=None, **keys).fit(LOG | {"x": LOG["ts"]})) == USUAL
 
 
@@ -85,12 +85,12 @@ def test_a_column_with_another_role_is_no_feature(keys):
         ("created_at", LOG["ts"]),
     ],
 )
-def test_indexes_propensities_and_times_are_left_out(name, values):
+def test_index_propensity_and_time_columns_are_not_features(name, values):
     with warns(f"{name} is not used"):
         assert kinds(model_of(features=None).fit(LOG | {name: values})) == USUAL
 
 
-def test_ids_in_the_range_of_times_are_kept():
+def test_ids_in_the_timestamp_range_are_kept():
     assert "author" in kinds(model_of(features=None).fit(LOG | {"author": BEGIN_S + ITEM}))
 
 
@@ -102,13 +102,13 @@ def learned(records, features=None):
 
 
 @pytest.mark.parametrize("price", [{"price": 20}, {"price": None}, {}], ids=str)
-def test_the_first_record_does_not_fix_the_features(price):
+def test_first_record_does_not_freeze_the_features(price):
     first = {"user": 1, "item": "a", "ts": BEGIN_S, "click": 0} | price
     records = [first, first, *pa.table(LOG)[:50].to_pylist()]
     assert learned(records).digest() == learned(records, USUAL).digest()
 
 
-def test_contradictions_of_final_features_are_reported_once():
+def test_data_that_contradicts_frozen_features_is_reported_once():
     record = {"user": 1, "x": 2, "ts": BEGIN_S, "click": 0}
     model = learned([record] * 1_000)
     with warns("x has fractions"):
@@ -120,7 +120,7 @@ def test_contradictions_of_final_features_are_reported_once():
 
 
 @pytest.mark.parametrize("ids", [ITEM + 2.0**60, (ITEM + 2**25).astype(np.float32)])
-def test_ids_that_floats_have_rounded_are_reported(ids, tmp_path):
+def test_ids_rounded_by_float_conversion_are_reported(ids, tmp_path):
     table, model = (
         pa.table(LOG | {"item": ids}),
         model_of(features=dict.fromkeys(IDS, "categorical")),

@@ -16,7 +16,7 @@ def model_of(**keys):
     return trilith.Model("fm", label="click", time="ts", features=IDS, statistics="auto", **keys)
 
 
-def test_metrics_score_what_was_predicted_before_the_labels_arrived(tmp_path):
+def test_metrics_use_predictions_made_before_the_labels_arrived(tmp_path):
     log = clicks()
     log = log.set_column(4, "click", [log["item_id"].to_numpy() % 2])
     assert model_of().fit(log).metrics["auc"] > 0.95
@@ -30,7 +30,7 @@ def test_metrics_score_what_was_predicted_before_the_labels_arrived(tmp_path):
     assert ((model.predict(rows) > 0.5) == log["click"].to_numpy()).all()
 
 
-def test_a_saved_model_goes_on_with_its_delay(tmp_path):
+def test_saved_model_resumes_with_its_label_delay(tmp_path):
     log = clicks()
     model = model_of(known_at="known").fit(log.slice(0, 2_000))
     model.save(tmp_path)
@@ -46,7 +46,7 @@ def test_a_saved_model_goes_on_with_its_delay(tmp_path):
 
 @pytest.mark.parametrize("in_file", [False, True])
 @pytest.mark.parametrize("late", [0, 1])
-def test_a_class_that_is_known_later_gets_the_delay_that_calibrates_it(tmp_path, late, in_file):
+def test_late_arriving_class_gets_a_suggested_delay_that_calibrates_it(tmp_path, late, in_file):
     log = clicks()
     waits = np.where(log["click"].to_numpy() == late, 3_600, 10)
     data = log = log.set_column(3, "known", [log["ts"].to_numpy() + waits])

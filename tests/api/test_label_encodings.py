@@ -46,7 +46,7 @@ def warns(pattern):
         (("no", "yes"), "maybe", "has another value, but its first records use no/yes"),
     ],
 )
-def test_a_later_contradiction_is_rejected_also_by_a_saved_model(values, stray, reason, tmp_path):
+def test_contradicting_encoding_is_rejected_also_by_a_saved_model(values, stray, reason, tmp_path):
     first = model_of().fit(log(*values))
     first.save(tmp_path)
     for model in (pickle.loads(pickle.dumps(first)), trilith.load(tmp_path), first):  # noqa: S301
@@ -59,7 +59,7 @@ def test_a_later_contradiction_is_rejected_also_by_a_saved_model(values, stray, 
         assert model.metrics["examples"] == ROWS + 10
 
 
-def test_1_is_negative_beside_2_also_in_single_records():
+def test_labels_1_and_2_mean_negative_and_positive_also_in_learn_one():
     with warns("2 is read as positive"):
         model = model_of().fit(log(1, 2))
     usual = model_of().fit(log(0, 1))
@@ -70,7 +70,7 @@ def test_1_is_negative_beside_2_also_in_single_records():
 
 
 @pytest.mark.parametrize("values", [(-1, 1), ("no", "yes")])
-def test_single_records_decide_the_encoding_too(values):
+def test_encoding_is_also_inferred_from_single_records(values):
     model, usual = model_of(), model_of()
     for label in (1, 1, 0, 1, 0):
         model.learn_one({"item": label}, values[label])
@@ -97,7 +97,7 @@ def test_rewards_are_not_read_as_binary(rewards, keys):
         model_of(**keys).fit(data)
 
 
-def test_init_makes_a_regression_of_three_rewards(tmp_path):
+def test_init_infers_regression_from_three_reward_values(tmp_path):
     table = pa.table({"item": ITEMS, "click": np.resize([-1, 0, 1], ROWS)})
     pyarrow.csv.write_csv(table, tmp_path / "a.csv")
     assert draft_job(str(tmp_path / "a.csv"), Options()).sections["label"]["loss"] == "squared"
@@ -131,7 +131,7 @@ def test_all_files_workers_and_runs_of_a_job_share_one_encoding(workers, tmp_pat
 
 
 @pytest.mark.parametrize(("cell", "every", "skipped"), [("#DIV/0!", ROWS, 1), ("?", 3, 0)])
-def test_bad_cells_leave_amounts_numeric_as_in_init(cell, every, skipped, tmp_path, recwarn):
+def test_invalid_cells_leave_amounts_numeric_as_in_init(cell, every, skipped, tmp_path, recwarn):
     amounts = np.random.default_rng(2).uniform(5, 500, ROWS).round(2).astype(str)
     amounts[::every] = cell
     table, file = pa.table(log(0, 1) | {"basket": amounts}), str(tmp_path / "a.csv")
@@ -148,7 +148,7 @@ def test_bad_cells_leave_amounts_numeric_as_in_init(cell, every, skipped, tmp_pa
     assert ["is not a number" in str(warning.message) for warning in recwarn] == [True] * skipped
 
 
-def test_a_closed_loop_accepts_the_joiners_0_after_training_on_minus_one(tmp_path):
+def test_closed_loop_accepts_label_0_after_training_on_minus_one(tmp_path):
     pyarrow.csv.write_csv(pa.table(log(-1, 1)), tmp_path / "a.csv")
     keys = {"label": {"column": "click"}, "features": [{"name": "item", "kind": "categorical"}]}
     first = resolve(
@@ -164,7 +164,7 @@ def test_a_closed_loop_accepts_the_joiners_0_after_training_on_minus_one(tmp_pat
 
 
 @pytest.mark.parametrize("files", [False, True])
-def test_clicks_that_come_first_with_double_clicks_are_not_1_and_2(files, tmp_path, recwarn):
+def test_leading_double_clicks_do_not_imply_the_1_2_encoding(files, tmp_path, recwarn):
     clicks = pa.table({"item": [1] * 9_000, "click": ([1] * 19 + [2]) * 450})
     views = pa.table({"item": [0] * 9_000, "click": [0] * 9_000})
     pyarrow.csv.write_csv(clicks, tmp_path / "clicks.csv")
@@ -179,7 +179,7 @@ def test_clicks_that_come_first_with_double_clicks_are_not_1_and_2(files, tmp_pa
 @pytest.mark.parametrize(
     ("before", "after"), [((0, 1), (-1, 1)), ((-1, 1), (0, 1)), (("n", "y"), (0, 1))]
 )
-def test_a_warm_start_decides_its_own_encoding_and_keeps_it(before, after, tmp_path):
+def test_warm_start_infers_its_own_encoding_and_keeps_it(before, after, tmp_path):
     model_of().fit(log(*before)).save(tmp_path / "a")
     model = model_of(init_from={"store": str(tmp_path / "a/store")}).fit(log(*after))
     assert model.metrics["examples"] == ROWS
@@ -188,7 +188,7 @@ def test_a_warm_start_decides_its_own_encoding_and_keeps_it(before, after, tmp_p
         trilith.load(tmp_path / "b").learn_one({"item": 1}, -1 - after[0])
 
 
-def test_a_sorted_file_has_an_encoding_too(tmp_path):
+def test_encoding_is_inferred_for_a_file_with_order_by(tmp_path):
     def fitted(*values):
         file = tmp_path / f"{values[0]}.csv"
         pyarrow.csv.write_csv(pa.table(log(*values) | {"day": np.arange(ROWS)[::-1]}), file)

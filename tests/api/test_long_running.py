@@ -68,7 +68,7 @@ def test_repeating_an_interrupted_call_gives_the_uninterrupted_model(name):
 
 
 @pytest.mark.parametrize("kind", ["fm", "deepfm"])
-def test_an_interruption_loses_no_single_record(kind):
+def test_interruption_loses_no_records(kind):
     model, whole = (model_of(kind).fit(clicks(100)) for _ in range(2))
     first, second = clicks(2, seed=1).to_pylist()
     with ctrl_c_in_push(0), pytest.raises(KeyboardInterrupt):
@@ -101,7 +101,7 @@ def test_a_failed_call_does_not_silence_the_warnings_of_the_next(tmp_path):
         model.partial_fit(tmp_path / "a.parquet")
 
 
-def test_threads_get_the_results_of_one_thread():
+def test_concurrent_threads_match_single_threaded_results():
     model = model_of(features=[*IDS, "price"]).fit(clicks(500))
     records = clicks(3_000, seed=1).to_pylist()
     expected, interval = [*map(model.predict_one, records)], sys.getswitchinterval()

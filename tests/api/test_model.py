@@ -59,7 +59,7 @@ def test_every_container_gives_the_same_model(tmp_path):
         np.testing.assert_array_equal(first.predict(data), first.predict(table))
 
 
-def test_kinds_come_from_the_types():
+def test_feature_kinds_are_inferred_from_column_types():
     table = clicks(80).append_column("image", [[[0.5, 1.0, 2.0]] * 80])
     model = trilith.Model("deepfm", label="click", time="ts").fit(table)
     assert {feature["name"]: feature["kind"] for feature in model.settings["features"]} == {
@@ -70,20 +70,20 @@ def test_kinds_come_from_the_types():
     }
 
 
-def test_a_model_of_numbers_learns_and_does_not_show_its_constant_id():
+def test_numeric_only_model_learns_and_hides_its_constant_id():
     x = np.random.default_rng(0).normal(size=2_000)
     model = trilith.Model("logistic", label="y", loss="squared").fit({"x": x, "y": 100 + 20 * x})
     assert model.metrics["rmse"] < 10
     assert "on x (numeric);" in repr(model)
 
 
-def test_a_range_in_a_feature_name_stands_for_several_columns():
+def test_range_in_a_feature_name_expands_to_several_columns():
     data = {"C1": [1, 2] * 50, "C2": [3, 4] * 50, "click": [0, 1] * 50}
     model = trilith.Model(label="click", features=["C{1..2}"]).fit(data)
     assert model.embeddings("C2")["id"].to_pylist() == [3, 4]
 
 
-def test_fit_starts_anew_and_partial_fit_continues():
+def test_fit_resets_the_model_and_partial_fit_continues():
     table = clicks(4_096)
     whole = model_of().fit(table)
     assert model_of().fit(clicks(seed=1)).fit(table).digest() == whole.digest()
@@ -92,7 +92,7 @@ def test_fit_starts_anew_and_partial_fit_continues():
     assert parts.metrics["log_loss"] == whole.metrics["log_loss"]
 
 
-def test_labels_can_be_passed_beside_the_data():
+def test_labels_can_be_passed_separately_from_the_data():
     table = clicks()
     model = trilith.Model("fm", time="ts").fit(
         table.select([*IDS, "ts"]), table["click"].to_numpy()
@@ -175,7 +175,7 @@ def test_a_failed_fit_keeps_the_previous_model():
         ),
     ],
 )
-def test_mistakes_get_an_error_that_says_what_to_change(call, error, message):
+def test_usage_errors_suggest_a_fix(call, error, message):
     with pytest.raises(error, match=message) as caught:
         call()
     assert isinstance(caught.value, trilith.TrilithError)
@@ -192,7 +192,7 @@ def test_embeddings_have_the_original_ids(ids, tmp_path):
         assert len(found[ids[0]]["embedding"]) == 3
 
 
-def test_embeddings_list_the_values_of_lists_and_leave_out_expired_ids():
+def test_embeddings_include_list_values_and_omit_expired_ids():
     table = clicks()
     features = {"item": {"ttl": "1m"}, "tags": {}}
     model = model_of(features=features).fit(table)
@@ -230,7 +230,7 @@ def test_lists_of_items_give_one_prediction_for_each_item():
     assert predicted.round().tolist() == [0, 1]
 
 
-def test_drawn_negatives_and_a_warm_start(tmp_path):
+def test_model_with_sampled_negatives_trains_and_can_be_warm_started(tmp_path):
     draw = {"draw": {"columns": ["item"], "per_record": 2}}
     model = model_of(label=None, negatives=draw).fit(clicks(1_000))
     assert 2_900 < model.metrics["examples"] <= 3_000
@@ -263,7 +263,7 @@ def test_a_star_import_gives_all_public_names():
     assert {"PredictClient", "EventsClient", "BadRequestError", "replicas_from_store"} <= {*names}
 
 
-def test_the_package_shows_its_names_and_its_version():
+def test_package_exposes_its_public_names_and_version():
     assert {"Model", "load", "JobFileError", "__version__"} <= set(dir(trilith))
     assert "sys" not in dir(trilith)
     assert all(hasattr(trilith, name) for name in dir(trilith))

@@ -89,7 +89,7 @@ def left_out(found):
 
 
 @pytest.mark.parametrize("session", [[2, 4], [1, 3]])
-def test_a_session_personalizes_a_visitor_without_an_id(model, session):
+def test_session_personalizes_results_for_an_anonymous_visitor(model, session):
     found = model.recommend(session=session, k=4)
     assert {int(item) % 2 for item in found.items} == {session[0] % 2}
     assert set(found.reasons) <= {f"after {item}" for item in session}
@@ -109,14 +109,14 @@ def test_a_guests_history_is_merged_at_login(model):
     assert not left_out(model.recommend("ada", ITEMS, guest="anon", include_had=True))
 
 
-def test_a_guests_repeats_do_not_bring_back_earlier_items(model):
+def test_repeated_guest_events_do_not_bring_back_earlier_items(model):
     own = pickle.loads(pickle.dumps(model))  # noqa: S301
     event = {"user": "anon", "item": 9, "click": 1}
     own.partial_fit([{**event, "ts": BEGIN_S + 12_100 + at} for at in range(3)])
     assert left_out(own.recommend("ada", ITEMS, guest="anon")) == {1, 3, 5, 7, 9}
 
 
-def test_histories_are_merged_in_the_order_of_time_and_can_be_given_by_name():
+def test_histories_are_merged_in_time_order_and_can_be_passed_by_name():
     model = trained("fm")
     merged = model.recommend("ada", ITEMS, guest="anon", include_had=True)
     assert merged.reasons[merged.items.index("7")] == "seen before"
@@ -129,20 +129,20 @@ def test_histories_are_merged_in_the_order_of_time_and_can_be_given_by_name():
     assert left_out(model.recommend({"read": [9, 7, 5, 0]}, ITEMS)) == {9, 7, 5, 0}
 
 
-def test_similar_items_are_those_of_the_same_taste(model):
+def test_similar_items_belong_to_the_same_taste_group(model):
     found = model.similar(3, 4, exclude=[5])
     assert {int(item) % 2 for item in found.items} == {1}
     assert not {"3", "5"} & set(found.items)
     assert found.reasons == ("similar to 3",) * 4
 
 
-def test_an_id_means_the_same_in_every_type(model):
+def test_ids_are_equivalent_across_data_types(model):
     expected = model.recommend(session=[2, 4], exclude=6).items
     for session in (["2", "4"], np.array([2.0, 4.0]), iter([2, None, 4])):
         assert model.recommend(session=session, exclude=["6"]).items == expected
 
 
-def test_recommendations_follow_training_without_a_thread(model):
+def test_recommendations_track_training_without_a_background_thread(model):
     own, threads = pickle.loads(pickle.dumps(model)), threading.active_count()  # noqa: S301
     assert own.recommend("ada").items == model.recommend("ada").items
     event = {"ts": BEGIN_S + 12_100, "user": "cy", "click": 1}
@@ -152,7 +152,7 @@ def test_recommendations_follow_training_without_a_thread(model):
     assert threading.active_count() == threads
 
 
-def test_every_client_gets_the_models_response(model, servers):
+def test_every_client_gets_the_same_response_as_the_model(model, servers):
     address, url = servers
     command = ["recommend", "-t", address, "--timeout", "60", "-k", "5", "--exclude", "11"]
     options = {"k": 5, "exclude": [11]}
@@ -192,7 +192,7 @@ def test_every_client_gets_the_models_response(model, servers):
         ("similar", {"similar_to": [None]}, "send at least one ID"),
     ],
 )
-def test_a_server_rejects_wrong_lists(servers, route, body, message):
+def test_server_rejects_invalid_lists(servers, route, body, message):
     assert message in post(f"{servers[1]}/v1/{route}", body)["error"]["message"]
 
 
@@ -209,7 +209,7 @@ def test_predict_takes_a_history_by_its_name_or_points_to_recommend(model, serve
             client.predict({}, [{"read": [4]}])
 
 
-def test_wrong_calls_are_told_what_to_change():
+def test_invalid_calls_raise_errors_that_suggest_a_fix():
     rows = [record for record in log()[:50] if record["click"]]
     model = trilith.Model("recommender")
     with pytest.raises(trilith.NotFittedError, match="recommend needs a trained model"):
@@ -260,7 +260,7 @@ def test_similar_items_are_logged_in_the_order_of_the_response(tmp_path):
 @pytest.mark.parametrize(
     "split", [TrafficSplit("fm", {"recommender": 1.0}), TrafficSplit("recommender")]
 )
-def test_a_recommender_takes_no_predict_requests_from_the_jobs_own_model(tmp_path, split):
+def test_recommender_takes_no_predict_traffic_from_the_primary_model(tmp_path, split):
     with PredictServer(stored_predictor("fm", tmp_path / "own"), SystemClock()) as server:
         other = stored_predictor("recommender", tmp_path / "other")
         server.router.serve([ModelHandlers(other, server.metrics, SystemClock(), 100)], split)
@@ -269,7 +269,7 @@ def test_a_recommender_takes_no_predict_requests_from_the_jobs_own_model(tmp_pat
             assert client.recommend({"read": [1]}).model == "recommender"
 
 
-def test_a_recommenders_impressions_have_another_models_features_of_the_shown_items(tmp_path):
+def test_recommender_impressions_log_the_features_of_other_served_models(tmp_path):
     readers, written = READ | {"of": "user", "by": "item"}, []
     sink = ImpressionSink(ImpressionSettings(item="item"), written.append)
     own = stored_predictor("recommender", tmp_path / "own")

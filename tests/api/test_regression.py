@@ -61,7 +61,7 @@ def test_default_regression_learns_curves_in_every_training_mode(keys):
 
 
 @pytest.mark.parametrize("passes", [1, 5])
-def test_pair_counts_cost_little_on_a_small_linear_table(passes):
+def test_pair_counts_barely_hurt_on_a_small_linear_table(passes):
     random = np.random.default_rng(3)
     numbers = random.normal(size=(1_200, 10))
     truth = numbers @ random.uniform(0, 1, 10)
@@ -92,7 +92,7 @@ def test_warm_start_keeps_the_curves_of_the_earlier_model(tmp_path):
     assert r_squared(truth, model.fit(curved(20, 2)[0]).predict(test)) > 0.93
 
 
-def test_saved_regression_predicts_and_trains_on_unchanged(tmp_path):
+def test_saved_regression_predicts_and_resumes_training_identically(tmp_path):
     table, test = curved(3_000)[0], curved(200, 1)[0]
     model = trilith.Model(label="y", loss="squared").fit(table)
     model.save(tmp_path / "model")
@@ -105,7 +105,7 @@ def test_saved_regression_predicts_and_trains_on_unchanged(tmp_path):
 
 
 @pytest.mark.parametrize("kind", KINDS)
-def test_rescaling_or_shifting_the_label_changes_predictions_by_under_2_percent_of_their_spread(
+def test_label_scale_and_shift_change_predictions_by_under_2_percent(
     kind,
 ):
     random, table, test = np.random.default_rng(7), trips(2_500)[0], trips(200, 1)[0]
@@ -137,7 +137,7 @@ def test_rescaling_an_amount_changes_predictions_by_under_3_percent(kind):
     [(kind, "squared", 1e8) for kind in KINDS]
     + [(None, "squared", -1e14), (None, "poisson", 1e8), ("dcn", "weighted_logistic", 1e8)],
 )
-def test_one_outlier_changes_little_wherever_it_stands(kind, loss, outlier):
+def test_one_outlier_has_little_effect_at_any_position(kind, loss, outlier):
     table, (test, truth) = trips(2_500)[0], trips(300, 1)
 
     def fitted(labels):
@@ -171,7 +171,7 @@ def test_one_outlier_among_single_records_changes_little(row, keys):
     assert r_squared(truth, model.predict(test)) > 0.9
 
 
-def test_outlier_of_one_label_spares_a_multi_task_model():
+def test_outlier_in_one_label_does_not_harm_a_multi_task_model():
     table, (test, truth) = trips(4_000)[0], trips(300, 1)
     table["far"] = (table["km"] > 10).astype(int)
     table["y"][[5, 3_990]] = np.nan, 1e9
@@ -224,7 +224,7 @@ def test_small_table_learns_its_slopes_as_fast_as_without_pair_counts():
 
 @pytest.mark.parametrize("loss", LOSSES)
 @pytest.mark.parametrize("outlier", [0, 1e9])
-def test_rare_purchases_keep_their_mean(loss, outlier):
+def test_mean_prediction_is_preserved_for_rare_purchases(loss, outlier):
     table = trips(20_000)[0]
     table["y"] *= np.random.default_rng(11).random(20_000) < 0.002
     mean, table["y"][300] = table["y"].mean(), outlier
@@ -249,7 +249,7 @@ def test_held_out_outlier_does_not_decide_early_stopping(monkeypatch):
     assert 0 < max(losses) < 1e8
 
 
-def test_two_outliers_that_start_a_stream_of_single_records_change_little():
+def test_two_leading_outliers_in_single_records_have_little_effect():
     table, (test, truth) = trips(500)[0], trips(300, 1)
     table["y"][:2] = 1e9
     features = {"km": "numeric", "zone": "categorical"}

@@ -48,7 +48,7 @@ def train_as_a_job(folder):
 @pytest.mark.parametrize(
     "name", ["ids/item.parquet", "data/empty.parquet", "saved_doubling.py", "saved.json", "store/a"]
 )
-def test_a_foreign_file_with_a_name_that_save_needs_is_not_replaced(name, with_code, tmp_path):
+def test_save_does_not_overwrite_an_unrelated_file_of_the_same_name(name, with_code, tmp_path):
     file = tmp_path / "out" / name
     file.parent.mkdir(parents=True)
     file.write_text("mine")
@@ -58,7 +58,7 @@ def test_a_foreign_file_with_a_name_that_save_needs_is_not_replaced(name, with_c
 
 
 @pytest.mark.parametrize("name", ["data/test.parquet", "data/raw/log.csv", "data"])
-def test_a_saved_job_leaves_the_data_of_a_project_alone(name, model, tmp_path):
+def test_saved_job_does_not_touch_project_data(name, model, tmp_path):
     (file := tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
     pq.write_table(clicks(300, seed=2), file)
     examples = model.metrics["examples"]
@@ -71,7 +71,7 @@ def test_a_saved_job_leaves_the_data_of_a_project_alone(name, model, tmp_path):
     assert [*tmp_path.rglob("empty.parquet")] == [tmp_path / "new-data/empty.parquet"]
 
 
-def test_a_loaded_model_takes_the_source_folder_of_its_new_place(model, tmp_path):
+def test_resaved_model_chooses_its_source_folder_for_the_new_location(model, tmp_path):
     model.save(tmp_path / "first")
     (tmp_path / "second/data/raw").mkdir(parents=True)
     with pytest.warns(trilith.DataWarning, match="new-data"):
@@ -81,7 +81,7 @@ def test_a_loaded_model_takes_the_source_folder_of_its_new_place(model, tmp_path
         assert f"path: {path}}}" in (tmp_path / name / "job.yaml").read_text()
 
 
-def test_only_ids_that_save_wrote_are_read_or_deleted(model, tmp_path):
+def test_only_id_files_written_by_save_are_read_or_deleted(model, tmp_path):
     model.save(tmp_path)
     pq.write_table(pa.table({"id": ["a"]}), tmp_path / "ids/user.parquet")
     assert trilith.load(tmp_path).embeddings("user").equals(model.embeddings("user"))
@@ -89,7 +89,7 @@ def test_only_ids_that_save_wrote_are_read_or_deleted(model, tmp_path):
     assert [path.name for path in (tmp_path / "ids").iterdir()] == ["user.parquet"]
 
 
-def test_no_ids_are_deleted_from_a_folder_without_a_record(model, tmp_path):
+def test_id_files_are_not_deleted_if_saved_json_is_missing(model, tmp_path):
     model.save(tmp_path)
     (tmp_path / "saved.json").unlink()
     pq.write_table(pa.table({"id": ["mine"]}), tmp_path / "ids/user.parquet")
@@ -124,7 +124,7 @@ def test_only_overwrite_deletes_the_checkpoints_of_a_job(model, tmp_path):
     assert len(checkpoints(tmp_path)) == 1
 
 
-def test_added_keys_stay_and_their_variables_are_not_expanded(model, tmp_path, monkeypatch):
+def test_user_added_keys_are_kept_without_expanding_variables(model, tmp_path, monkeypatch):
     monkeypatch.setenv("SHOP_THREADS", "3")
     model.save(tmp_path / "a")
     file = tmp_path / "a/job.yaml"
@@ -146,7 +146,7 @@ def test_added_keys_stay_and_their_variables_are_not_expanded(model, tmp_path, m
         assert job.document.path(found.serve.tokens[0].file) == tmp_path / "a/shop.token"
 
 
-def test_the_settings_of_a_replaced_model_do_not_stay(model, tmp_path):
+def test_settings_of_a_replaced_model_are_discarded(model, tmp_path):
     keys = {
         "statistics": "auto",
         "shards": 2,
@@ -159,7 +159,7 @@ def test_the_settings_of_a_replaced_model_do_not_stay(model, tmp_path):
 
 
 @pytest.mark.parametrize(("module", "name"), [(pq, "write_table"), (storing, "write_block")])
-def test_a_failed_save_leaves_the_earlier_one(module, name, model, tmp_path, monkeypatch):
+def test_failed_save_keeps_the_previous_save(module, name, model, tmp_path, monkeypatch):
     def fail(*_):
         raise OSError("no space left")
 

@@ -134,7 +134,7 @@ def test_a_job_warns_if_it_gets_no_events():
             assert trilith.Job(KEYS).train(empty).examples == 0
 
 
-def test_a_saved_model_starts_without_a_note(tmp_path):
+def test_saved_model_runs_as_a_job_without_warnings(tmp_path):
     model_of().fit(clicks(500)).save(tmp_path)
     notes, plan = [], resolve(load_job(tmp_path / "job.yaml"))
     with LocalRun(plan, clock=SystemClock(), serve=False, notify=notes.append) as run:
@@ -155,7 +155,7 @@ def test_a_column_name_is_taken_literally(name, tmp_path):
 
 
 @pytest.mark.parametrize(("module", "call"), [(job_module, "train"), (loop_module, "serve")])
-def test_a_job_shows_a_compilation_once(module, call, monkeypatch, capsys):
+def test_job_reports_compilation_once(module, call, monkeypatch, capsys):
     job = trilith.Job({**KEYS, "serve": {"listen": "127.0.0.1:0"}})
     monkeypatch.setattr(sys.stderr, "isatty", lambda: True)
     monkeypatch.setattr(module, "warm_up", lambda *_, **__: [announce("a"), announce("b")])

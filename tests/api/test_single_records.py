@@ -41,7 +41,7 @@ def predict_then_learn(model, records, label="click"):
 
 @settings(max_examples=1_800)
 @given(any_id)
-def test_a_python_value_has_the_feature_id_of_its_column(value):
+def test_python_value_gets_the_same_feature_id_as_in_a_column(value):
     expected = int(column_fids(np.uint64(0), identifiers(values_column("id", [value]))[0])[0])
     assert identity_of(value) in (expected, None)
     assert identity_of(value) is not None or not value.isprintable()
@@ -54,7 +54,7 @@ def test_a_python_value_has_the_feature_id_of_its_column(value):
     | st.datetimes(timezones=st.none() | st.just(UTC)),
     st.sampled_from(["auto", "s", "ms", "us"]),
 )
-def test_a_python_value_has_the_time_of_its_column(value, unit):
+def test_python_value_gets_the_same_event_time_as_in_a_column(value, unit):
     assert plain_time_us(value, unit) in (None, int(times_of(pa.array([value]), unit)[0]))
     assert plain_time_us(BEGIN_S, "auto") == BEGIN_S * 10**6
 
@@ -72,7 +72,7 @@ def test_a_python_value_has_the_time_of_its_column(value, unit):
     ],
     ids=str,
 )
-def test_the_fast_path_gives_the_model_of_the_general_path(keys, monkeypatch):
+def test_fast_path_trains_the_same_model_as_the_general_path(keys, monkeypatch):
     records, label = clicks(300).to_pylist(), keys.get("label", "click")
     for at, odd in enumerate(ODD_IDS):
         records[3 * at + 1] |= {"user": odd, "item": None if at % 2 else 1.5}
@@ -130,7 +130,7 @@ def test_a_caller_can_reuse_one_dict_for_all_records():
     assert reusing.metrics["log_loss"] == other.metrics["log_loss"]
 
 
-def test_predicting_changes_nothing():
+def test_prediction_does_not_change_the_model():
     model = model_of().fit(clicks(500))
     digest = model.digest()
     model.predict_one({"user": 10**6, "item": "new", "ts": 2 * BEGIN_S})
@@ -138,7 +138,7 @@ def test_predicting_changes_nothing():
 
 
 @pytest.mark.parametrize("kind", ["logistic", "dcn"])
-def test_numeric_features_are_normalized_although_records_come_one_at_a_time(kind):
+def test_numeric_features_are_normalized_for_single_records(kind):
     model = model_of(kind, features=["item", "price"])
     for record in clicks(1_500).to_pylist():
         model.learn_one(record)
@@ -158,7 +158,7 @@ def test_an_invalid_record_is_rejected_and_changes_nothing(change):
     assert model.digest() == digest
 
 
-def test_one_wrong_time_expires_nothing_and_a_real_gap_does():
+def test_one_wrong_timestamp_expires_nothing_but_a_real_gap_does():
     model = model_of(features={"user": {"ttl": "1d"}})
     far = datetime(2040, 1, 1, tzinfo=UTC)
     for user, time in enumerate([BEGIN_S, far, BEGIN_S + 1, None]):

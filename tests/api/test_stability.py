@@ -56,7 +56,7 @@ def test_class_weights_give_the_weighted_rates(keys):
 
 
 @pytest.mark.parametrize("shards", [1, 2])
-def test_the_unit_of_the_weights_changes_neither_predictions_nor_metrics(shards):
+def test_weight_scale_changes_neither_predictions_nor_metrics(shards):
     usual, *others = (fitted((1 + 7 * Y) * 2.0**power, shards=shards) for power in (0, -30, 100))
     for model in others:
         np.testing.assert_array_equal(model.predict(clicks()), usual.predict(clicks()))
@@ -64,7 +64,7 @@ def test_the_unit_of_the_weights_changes_neither_predictions_nor_metrics(shards)
 
 
 @pytest.mark.parametrize("shards", [1, 2])
-def test_weights_of_one_change_nothing_and_a_few_outliers_little(shards):
+def test_unit_weights_have_no_effect_and_outlier_weights_have_little(shards):
     plain = (
         trilith.Model("fm", label="y", features=IDS, shards=shards).fit(clicks()).predict(clicks())
     )
@@ -96,7 +96,7 @@ def test_a_sentinel_does_not_hide_the_other_values():
     assert model.predict_one({"x": 90.0}) - model.predict_one({"x": 10.0}) > 150
 
 
-def test_a_regression_that_was_trained_on_normal_scores_keeps_them(monkeypatch, tmp_path):
+def test_regression_trained_on_normal_scores_keeps_them_when_loaded(monkeypatch, tmp_path):
     with monkeypatch.context() as patch:
         patch.setattr(resolve_examples, "replace", lambda feature, **_: feature)
         model, table = line(X, 3 * X, kind="fm")

@@ -36,7 +36,7 @@ def work(width):
     return np.array([lines_run(*call) for call in calls])
 
 
-def test_each_further_column_adds_the_same_work():
+def test_work_grows_linearly_with_the_column_count():
     work(2)  # the first calls import modules and load kernels
     narrow, middle, wide = map(work, (60, 110, 160))  # narrower tables get fewer pairs
     assert (wide - middle < 1.05 * (middle - narrow)).all()

@@ -12,7 +12,7 @@ from tests.ps.mallinfo import HAS_MALLINFO
 
 @pytest.mark.system
 @pytest.mark.skipif(not HAS_MALLINFO, reason="needs glibc 2.33 or later")
-def test_a_trimmed_heap_keeps_nothing_and_then_keeps_freed_memory_again() -> None:
+def test_trim_releases_the_heap_and_later_freed_memory_is_retained() -> None:
     command = [sys.executable, "-m", "tests.ps.net.heap_memory"]
     done = subprocess.run(command, capture_output=True, text=True, timeout=300, check=False)
     assert done.returncode == 0, done.stderr

@@ -33,7 +33,7 @@ def note(text):
 """
 
 
-def test_cycles_are_collected_and_a_user_module_has_its_open_file_flushed(tmp_path):
+def test_cycles_are_collected_and_open_files_of_user_modules_are_flushed(tmp_path):
     (tmp_path / "logging_user.py").write_text(_USER)
     command = [sys.executable, "-c", _PROGRAM, tmp_path]
     subprocess.run(command, cwd=Path(__file__).parents[2], check=True)

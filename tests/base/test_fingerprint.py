@@ -54,14 +54,14 @@ def test_any_change_of_the_sources_changes_the_hash(tmp_path: Path) -> None:
     assert sources_hash(tree(tmp_path / "again", files)) == hashes["as it is"]
 
 
-def test_what_is_no_source_does_not_count(tmp_path: Path) -> None:
+def test_non_source_files_do_not_affect_the_fingerprint(tmp_path: Path) -> None:
     root = tree(tmp_path, {"ps/a.py": "x = 1\n"})
     before = sources_hash(root)
     tree(root, {"ps/notes.txt": "", "ps/__pycache__/a.pyc": ""})
     assert sources_hash(root) == before
 
 
-def test_people_can_read_it() -> None:
+def test_fingerprint_description_is_human_readable() -> None:
     words = describe(code_fingerprint())
     assert f"on Python {sys.version_info.major}.{sys.version_info.minor}, sources " in words
     assert words.startswith("trilith ")

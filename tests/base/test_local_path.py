@@ -21,7 +21,7 @@ NOWHERE = {
 
 
 @pytest.mark.parametrize(("text", "why"), NOWHERE.items(), ids=lambda text: repr(text)[:20])
-def test_a_text_that_is_no_path_is_rejected_in_one_line(text: str, why: str) -> None:
+def test_invalid_path_is_rejected_with_a_one_line_error(text: str, why: str) -> None:
     for use in (local_path, open_location):
         with pytest.raises(SpecError, match=why) as rejected:
             use(text)
@@ -29,7 +29,7 @@ def test_a_text_that_is_no_path_is_rejected_in_one_line(text: str, why: str) -> 
         assert "\n" not in str(rejected.value)
 
 
-def test_a_home_folder_is_found_and_a_relative_path_starts_from_its_folder(
+def test_home_is_expanded_and_relative_paths_resolve_from_the_base_folder(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("HOME", str(tmp_path))

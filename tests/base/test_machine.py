@@ -68,7 +68,7 @@ def machine(root: Path, files: dict[str, str]) -> Path:
         ),
     ],
 )
-def test_processors_are_those_that_the_process_may_use(
+def test_cpu_count_includes_only_cpus_available_to_the_process(
     tmp_path: Path, files: dict[str, str], count: int
 ) -> None:
     root = machine(tmp_path, files)
@@ -118,18 +118,18 @@ def test_processors_are_those_that_the_process_may_use(
         ),
     ],
 )
-def test_free_memory_is_what_the_nearest_limit_leaves(
+def test_free_memory_is_the_headroom_under_the_tightest_limit(
     tmp_path: Path, files: dict[str, str], share: float
 ) -> None:
     assert free_memory_share(machine(tmp_path, files)) == share
 
 
-def test_this_machine_has_processors_and_memory() -> None:
+def test_cpus_and_memory_are_detected_on_this_machine() -> None:
     assert available_cpus() >= 1
     assert 0 < free_memory_share() <= 1
 
 
-def test_a_thread_that_ends_while_all_are_listed_is_left_out(tmp_path) -> None:
+def test_thread_that_exits_during_listing_is_skipped(tmp_path) -> None:
     assert thread_names(tmp_path) == {}
     for thread in ("7", "8"):
         (tmp_path / "proc/self/task" / thread).mkdir(parents=True)

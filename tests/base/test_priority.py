@@ -31,7 +31,7 @@ def niceness() -> int:
 
 @pytest.mark.system
 @pytest.mark.parametrize("give_way", [run_behind_training, run_behind_serving])
-def test_a_thread_gives_way_and_no_other_does(give_way: Callable[[], None]) -> None:
+def test_lowering_priority_affects_only_the_calling_thread(give_way: Callable[[], None]) -> None:
     before, seen = niceness(), []
 
     def run() -> None:
@@ -65,5 +65,5 @@ with priority.at_serving_priority(lambda: subprocess.Popen("cat", stdin=subproce
 
 
 @pytest.mark.system
-def test_a_process_with_a_lowered_priority_can_start_one_with_the_original_priority() -> None:
+def test_low_priority_process_can_start_a_child_at_the_original_priority() -> None:
     subprocess.run([sys.executable, "-c", _LOWERED], check=True)

@@ -43,13 +43,13 @@ def test_a_url_is_printed_without_its_secrets(url: str, shown: str) -> None:
 
 @given(_SECRET)
 @example("Hunter/@:2Hunter")
-def test_no_sign_in_a_password_makes_it_visible(secret: str) -> None:
+def test_password_is_redacted_whatever_characters_it_contains(secret: str) -> None:
     for url in (f"s3://AKIA:{secret}@bucket/x", f"https://host/x?sig={secret.replace('&', '')}"):
         assert "Hunter" not in printable_url(url)
         assert "Hunter" not in redacted(f"cannot open {url}", *secrets_of(url))
 
 
-def test_no_error_of_ours_shows_the_credentials_of_a_url() -> None:
+def test_errors_never_show_url_credentials() -> None:
     url = "s3://AKIA:secret@bucket/x"
     for error in (SpecError(f"{url!r} is wrong"), StoreInUseError(url, "somebody")):
         assert "secret" not in str(error)
@@ -59,7 +59,7 @@ def test_no_error_of_ours_shows_the_credentials_of_a_url() -> None:
 @pytest.mark.parametrize(
     "text", ["token:hunter2", "token hunter2", "api-key = hunter2 x", '"password": "hunter2"']
 )
-def test_what_follows_the_name_of_a_secret_is_hidden(text: str) -> None:
+def test_value_after_a_secret_key_is_redacted(text: str) -> None:
     assert "hunter2" not in redacted_value(text)
 
 
@@ -67,7 +67,7 @@ def test_what_follows_the_name_of_a_secret_is_hidden(text: str) -> None:
     "part", ["x", "token", "token-", "a:", "s3:", "s3://", "a:@", "&a=", "?", " ", "= ", "@"]
 )
 @pytest.mark.parametrize("begin", ["", "s3:", "https://h/?"])
-def test_a_long_text_of_a_stranger_takes_no_long_time(begin: str, part: str) -> None:
+def test_redacting_long_untrusted_text_is_fast(begin: str, part: str) -> None:
     text = begin + part * (200_000 // len(part))  # many minutes, if the time grew with its square
     for function in (redacted, printable_url, redacted_value, is_almost_a_url):
         function(text)
@@ -80,10 +80,10 @@ def test_a_long_text_of_a_stranger_takes_no_long_time(begin: str, part: str) -> 
         "http://host:8500; check it (ray://head:10001), or http://[::1]:80.",
     ],
 )
-def test_addresses_in_a_sentence_are_no_secrets(text: str) -> None:
+def test_addresses_in_a_sentence_are_not_redacted(text: str) -> None:
     assert redacted(text) == text
 
 
-def test_words_that_name_no_secret_are_printed() -> None:
+def test_non_secret_words_are_not_redacted() -> None:
     assert redacted_value("user_id") == "user_id"
     assert redacted_value("token") == "token"

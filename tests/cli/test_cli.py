@@ -43,7 +43,7 @@ def write_csv(folder: Path, *extra: str) -> None:
     (folder / "clicks.csv").write_text("\n".join([*lines, *extra]) + "\n", encoding="utf-8")
 
 
-def test_help_says_what_exit_codes_mean() -> None:
+def test_help_explains_exit_codes() -> None:
     result = trilith("--help")
     assert result.exit_code == 0
     for command in ("demo", "train", "serve", "predict", "job"):
@@ -52,7 +52,7 @@ def test_help_says_what_exit_codes_mean() -> None:
 
 
 @pytest.mark.system
-def test_values_that_look_like_markup_are_printed_as_they_are(tmp_path: Path) -> None:
+def test_values_that_look_like_markup_are_printed_verbatim(tmp_path: Path) -> None:
     values = ("[/]", "[bold]", ":bug:")
     lines = ["at,[b] who,clicked", *(f"{i},{values[i % 3]},{i % 2}" for i in range(300))]
     (tmp_path / "clicks.csv").write_text("\n".join(lines) + "\n", encoding="utf-8")
@@ -72,7 +72,7 @@ def test_values_that_look_like_markup_are_printed_as_they_are(tmp_path: Path) ->
 
 
 @pytest.mark.system
-def test_a_quiet_run_prints_its_result_alone(tmp_path: Path) -> None:
+def test_quiet_run_prints_only_its_result(tmp_path: Path) -> None:
     job = write_job(tmp_path, store={"url": str(tmp_path / "store")})
     for _ in range(2):  # the second resumes
         result = trilith("train", job, "--quiet")
@@ -141,14 +141,14 @@ def test_bad_records_are_counted_and_kept(tmp_path: Path) -> None:
     assert "not a number" in result.output
 
 
-def test_a_bad_job_file_is_exit_code_2(tmp_path: Path) -> None:
+def test_invalid_job_file_exits_with_code_2(tmp_path: Path) -> None:
     result = trilith("train", write_job(tmp_path, model={"kind": "fmm"}))
     assert result.exit_code == 2
     assert "job.yaml:1: model.kind" in result.output
     assert "Traceback" not in result.output
 
 
-def test_a_column_the_data_lacks_is_told(tmp_path: Path) -> None:
+def test_missing_column_is_reported(tmp_path: Path) -> None:
     write_csv(tmp_path)
     features = [{"name": "whom", "kind": "categorical"}]
     result = trilith("train", write_job(tmp_path, **{**CSV_JOB, "features": features}))
@@ -166,7 +166,7 @@ def test_a_column_the_data_lacks_is_told(tmp_path: Path) -> None:
         ({"store": {"url": "data/store"}}, "store.url"),
     ],
 )
-def test_a_job_does_not_write_among_its_data(
+def test_job_does_not_write_into_its_data_folder(
     tmp_path: Path, changes: dict[str, Any], key: str
 ) -> None:
     """The next run would take what it finds there for events."""
@@ -180,7 +180,7 @@ def test_a_job_does_not_write_among_its_data(
 
 
 @pytest.mark.system
-def test_a_csv_with_blanks_after_its_commas_is_read(tmp_path: Path) -> None:
+def test_csv_with_spaces_after_commas_is_read(tmp_path: Path) -> None:
     (tmp_path / "d.csv").write_text("user, click\nann, 1\nbob, 0\n")
     settings = {"label": {"column": "click"}, "features": [{"name": "user", "kind": "categorical"}]}
     job = write_job(tmp_path, **settings, source={"format": "csv", "path": "d.csv"})
@@ -188,7 +188,7 @@ def test_a_csv_with_blanks_after_its_commas_is_read(tmp_path: Path) -> None:
 
 
 @pytest.mark.system
-def test_a_feature_that_no_record_has_a_value_for_is_exit_code_5(tmp_path: Path) -> None:
+def test_feature_missing_from_all_records_exits_with_code_5(tmp_path: Path) -> None:
     features = [{"name": "tags", "kind": "categorical", "column": "item_tags"}]
     result = trilith("train", write_job(tmp_path, features=features))
     assert result.exit_code == 5
@@ -196,14 +196,14 @@ def test_a_feature_that_no_record_has_a_value_for_is_exit_code_5(tmp_path: Path)
     assert "make the feature multi_valued" in result.output
 
 
-def test_a_source_that_is_not_there_is_exit_code_3(tmp_path: Path) -> None:
+def test_missing_source_exits_with_code_3(tmp_path: Path) -> None:
     result = trilith("train", write_job(tmp_path, **CSV_JOB))
     assert result.exit_code == 3
     assert "no such file or folder" in result.output
 
 
 @pytest.mark.system
-def test_a_source_that_breaks_off_is_exit_code_3(tmp_path: Path) -> None:
+def test_source_failure_mid_stream_exits_with_code_3(tmp_path: Path) -> None:
     write_csv(tmp_path)
     whole = gzip.compress((tmp_path / "clicks.csv").read_bytes())
     (tmp_path / "clicks.csv.gz").write_bytes(whole[:-20])
@@ -215,19 +215,19 @@ def test_a_source_that_breaks_off_is_exit_code_3(tmp_path: Path) -> None:
 
 
 @pytest.mark.system
-def test_a_table_that_is_full_is_exit_code_1(tmp_path: Path) -> None:
+def test_full_table_exits_with_code_1(tmp_path: Path) -> None:
     result = trilith("train", write_job(tmp_path, tables={"default": {"capacity_rows": 10}}))
     assert result.exit_code == 1
     assert "raise capacity_rows" in result.output
 
 
-def test_wrong_usage_is_exit_code_2(tmp_path: Path) -> None:
+def test_usage_error_exits_with_code_2(tmp_path: Path) -> None:
     assert trilith("train").exit_code == 2
     assert trilith("train", write_job(tmp_path), "--max-examples", 0).exit_code == 2
 
 
 @pytest.mark.system
-def test_training_goes_on_from_its_store(tmp_path: Path) -> None:
+def test_training_resumes_from_its_store(tmp_path: Path) -> None:
     def metrics(*arguments: object) -> dict[str, Any]:
         out = tmp_path / "figures.json"
         result = trilith("train", job, "--json", out, "--digest", *arguments)
@@ -253,7 +253,7 @@ def test_training_goes_on_from_its_store(tmp_path: Path) -> None:
 
 
 @pytest.mark.system
-def test_a_store_that_cannot_be_gone_on_from_says_why(tmp_path: Path) -> None:
+def test_failure_to_resume_from_a_store_is_explained(tmp_path: Path) -> None:
     job, store = write_job(tmp_path, train={"batch_size": 250}), tmp_path / "store"
     assert trilith("train", job, "--from", 3).exit_code == 2
     assert trilith("train", job, "--reset", "default").exit_code == 2
@@ -311,7 +311,7 @@ def test_nothing_is_compiled_for_a_start_that_is_rejected(tmp_path: Path, monkey
 
 
 @pytest.mark.system
-def test_a_store_another_process_writes_to_is_exit_code_4(tmp_path: Path) -> None:
+def test_store_in_use_by_another_writer_exits_with_code_4(tmp_path: Path) -> None:
     from trilith.base.clock import SystemClock
     from trilith.ps.store.lease import acquire_lease
     from trilith.ps.store.lease_record import LeaseHolder
@@ -326,7 +326,7 @@ def test_a_store_another_process_writes_to_is_exit_code_4(tmp_path: Path) -> Non
 
 
 @pytest.mark.system
-def test_what_could_not_be_saved_is_exit_code_4(tmp_path: Path, monkeypatch: Any) -> None:
+def test_failed_save_exits_with_code_4(tmp_path: Path, monkeypatch: Any) -> None:
     from trilith.base.errors import StoreUnavailableError
     from trilith.ps.store.writer import StoreWriter
 
@@ -341,7 +341,7 @@ def test_what_could_not_be_saved_is_exit_code_4(tmp_path: Path, monkeypatch: Any
 
 
 @pytest.mark.system
-def test_validate_shows_what_a_job_comes_to(tmp_path: Path) -> None:
+def test_validate_shows_the_resolved_job(tmp_path: Path) -> None:
     write_csv(tmp_path, "yesterday,u1,a,1.0,1")
     result = trilith("job", "validate", write_job(tmp_path, **CSV_JOB))
     assert result.exit_code == 0, result.output
@@ -352,7 +352,7 @@ def test_validate_shows_what_a_job_comes_to(tmp_path: Path) -> None:
     assert "quarantined: 1 × event time" in result.output
 
 
-def test_validate_takes_a_closed_loop_that_nobody_has_visited(tmp_path: Path) -> None:
+def test_validate_accepts_a_closed_loop_without_events_yet(tmp_path: Path) -> None:
     """Its stream is there with the first events; one that others write is missed."""
     loop = {
         "events": {"path": "events"},
@@ -371,7 +371,7 @@ def test_validate_takes_a_closed_loop_that_nobody_has_visited(tmp_path: Path) ->
     assert "holds no log" in result.output
 
 
-def test_validate_can_do_without_the_data(tmp_path: Path) -> None:
+def test_validate_can_run_without_the_data(tmp_path: Path) -> None:
     job = write_job(tmp_path, **CSV_JOB)
     assert trilith("job", "validate", job, "--no-data").exit_code == 0
     result = trilith("job", "validate", job)
@@ -379,7 +379,7 @@ def test_validate_can_do_without_the_data(tmp_path: Path) -> None:
     assert "table default" in result.output
 
 
-def test_the_schema_knows_every_section() -> None:
+def test_schema_includes_every_section() -> None:
     result = trilith("job", "schema")
     assert result.exit_code == 0
     schema = json.loads(result.output)

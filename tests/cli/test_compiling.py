@@ -52,7 +52,7 @@ def test_commands_without_a_reporter_show_a_compilation_once(command, lines, mon
         pytest.param("warm-up", marks=pytest.mark.more),
     ],
 )
-def test_cached_kernels_are_not_called_compiling(start, tmp_path, command):
+def test_cached_kernels_are_not_reported_as_compiling(start, tmp_path, command):
     name, *options = command.split()
     job = write_job(tmp_path, store={"url": "store"})
     if name in ("train", "compare"):

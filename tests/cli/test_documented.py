@@ -110,7 +110,7 @@ def run(line: str, servers: ExitStack, patch: pytest.MonkeyPatch) -> str:
 
 
 @pytest.mark.parametrize("page", [page for page in PAGES if steps(page)], ids=str)
-def test_the_examples_of_a_page_run(
+def test_examples_on_each_doc_page_run(
     page: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     if any("import torch" in text for _, _, text in steps(page)) and not find_spec("torch"):
@@ -165,7 +165,7 @@ def test_the_readme_starts_with_python_and_its_output() -> None:
     assert shown.startswith("Better than the base-rate baseline")
 
 
-def test_the_first_job_answers_what_pages_ask() -> None:
+def test_first_job_serves_the_predict_requests_in_the_docs() -> None:
     job = ROOT / "examples" / "custom-csv.yaml"
     plan = resolve(load_job(job, changes={("serve", "listen"): "127.0.0.1:0"}))
     pages = [page for page in PAGES if "trilith serve shop/job.yaml" not in text_of(page)]

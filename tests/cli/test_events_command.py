@@ -48,7 +48,7 @@ def test_lines_of_standard_input_are_appended(tmp_path: Path) -> None:
 
 
 @pytest.mark.system
-def test_numbers_of_records_count_no_blank_lines_and_objects_need_no_lines(tmp_path: Path) -> None:
+def test_record_numbers_skip_blank_lines_and_objects_need_no_newlines(tmp_path: Path) -> None:
     with EventsServer(tmp_path) as server:
         to = ("--stream", "clicks", "--target", server.address)
         result = call("append", "-", *to, given=b'{"n": 0}\n\n\nbad\n')
@@ -71,7 +71,7 @@ def test_files_of_any_format_are_appended(tmp_path: Path, name: str) -> None:
     assert tailed(tmp_path / "events" / "clicks") == [{"a": "x", "event_ts_us": "5"}]
 
 
-def test_status_tells_what_streams_hold_and_who_needs_it(tmp_path: Path) -> None:
+def test_status_shows_stream_offsets_and_consumers(tmp_path: Path) -> None:
     with writer(tmp_path / "clicks") as log:
         log.append(numbered(0, 12))
         commit_offset(tmp_path / "clicks", "job", 7)
@@ -81,7 +81,7 @@ def test_status_tells_what_streams_hold_and_who_needs_it(tmp_path: Path) -> None
     assert "job from 7" in call("status", tmp_path).stdout
 
 
-def test_what_is_not_there_is_said(tmp_path: Path) -> None:
+def test_missing_log_is_reported(tmp_path: Path) -> None:
     assert call("status", tmp_path).exit_code == Exit.SOURCE
     result = call("tail", tmp_path / "clicks")
     assert result.exit_code == Exit.SOURCE
@@ -89,7 +89,7 @@ def test_what_is_not_there_is_said(tmp_path: Path) -> None:
     assert list(tmp_path.iterdir()) == []
 
 
-def test_streams_cannot_be_served_where_no_folder_can_be(tmp_path: Path) -> None:
+def test_serve_fails_if_the_folder_cannot_be_created(tmp_path: Path) -> None:
     (tmp_path / "file").touch()
     result = call("serve", tmp_path / "file" / "events", "--listen", "127.0.0.1:0")
     assert result.exit_code == 2

@@ -49,7 +49,7 @@ def test_an_example_trains(name: str, tmp_path: Path, monkeypatch: pytest.Monkey
     assert found["auc"] > 0.55
 
 
-def test_the_cluster_example_says_what_it_is_spread_over(tmp_path: Path) -> None:
+def test_cluster_example_declares_its_process_counts(tmp_path: Path) -> None:
     file = ROOT / "examples" / "synthetic-cluster.yaml"
     job = JobText.read(file, spread=ProcessCounts(), store=str(tmp_path / "kept"))
     plan = job.plan()

@@ -59,7 +59,7 @@ def test_contributions_add_up_to_the_logit_of_the_prediction(
         assert len(values) == 9
 
 
-def test_what_was_not_given_is_missing(store: Path) -> None:
+def test_omitted_features_are_shown_as_missing(store: Path) -> None:
     found = explained("-c", "reader=anna", "--store", store)
     values = {entry["feature"]: entry["value"] for entry in found["contributions"]}
     assert (values["recipe"], values["reader_x_diet"], values["hour"]) == (
@@ -69,7 +69,7 @@ def test_what_was_not_given_is_missing(store: Path) -> None:
     )
 
 
-def test_a_person_sees_the_largest_contributions_first(store: Path) -> None:
+def test_text_output_lists_the_largest_contributions_first(store: Path) -> None:
     result = run("explain", JOB, "-c", EXAMPLE, "-c", "unknown=1", "--store", store)
     assert result.exit_code == 2
     assert "unknown" in result.output
@@ -81,7 +81,7 @@ def test_a_person_sees_the_largest_contributions_first(store: Path) -> None:
     assert contributions == sorted(contributions, reverse=True)
 
 
-def test_the_heaviest_ids_of_a_feature(store: Path) -> None:
+def test_explain_lists_the_highest_weight_ids_of_a_feature(store: Path) -> None:
     """In order of their length, which no other row exceeds."""
     every = explained("--slot", "recipe", "--rows", 1_000, "--store", store)["slots"][0]
     lengths = [math.hypot(*row["weights"]) for row in every["examples"]]
@@ -101,13 +101,13 @@ def test_the_heaviest_ids_of_a_feature(store: Path) -> None:
         (("-c", "minutes=long"), "is not a number"),
     ],
 )
-def test_what_cannot_be_is_rejected(store: Path, arguments: tuple[str, ...], said: str) -> None:
+def test_invalid_arguments_are_rejected(store: Path, arguments: tuple[str, ...], said: str) -> None:
     result = run("explain", JOB, "--store", store, *arguments)
     assert result.exit_code == 2
     assert said in " ".join(result.output.replace("│", " ").split())
 
 
-def test_a_computed_column_is_shown_and_a_feature_s_name_leads_to_its_column(
+def test_computed_feature_is_explained_and_errors_name_its_input_column(
     tmp_path: Path,
 ) -> None:
     (tmp_path / "its_parts.py").write_text(

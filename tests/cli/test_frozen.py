@@ -35,7 +35,9 @@ __all__ = ["start"]
 SERVING = r"serving small on (\S+:\d+), frozen at epoch (\d+)"
 
 
-def test_several_serve_beside_a_running_trainer(start: type[Process], tmp_path: Path) -> None:
+def test_several_frozen_servers_run_alongside_a_trainer(
+    start: type[Process], tmp_path: Path
+) -> None:
     """Only the trainer takes leases, it is not disturbed, and answers stay those of one epoch."""
     job = write_job(
         tmp_path,
@@ -65,7 +67,9 @@ def test_several_serve_beside_a_running_trainer(start: type[Process], tmp_path: 
     assert (code, "Traceback" in err) == (0, False)
 
 
-def test_an_epoch_or_a_snapshot_is_chosen(start: type[Process], tmp_path: Path) -> None:
+def test_frozen_server_serves_the_chosen_version_or_snapshot(
+    start: type[Process], tmp_path: Path
+) -> None:
     """Without a trainer, and without the data that it learned from."""
     job = write_job(tmp_path, store={"url": "store"})
     assert run("train", job, "--quiet").exit_code == 0
@@ -76,7 +80,7 @@ def test_an_epoch_or_a_snapshot_is_chosen(start: type[Process], tmp_path: Path) 
     assert int(served[2]) == epoch
 
 
-def test_parts_are_served_apart(start: type[Process], tmp_path: Path) -> None:
+def test_parts_are_served_by_separate_processes(start: type[Process], tmp_path: Path) -> None:
     """A server that holds rows, and one that answers from them."""
     job = write_job(tmp_path, store={"url": "store"})
     assert run("train", job, "--quiet").exit_code == 0
@@ -93,7 +97,7 @@ def test_parts_are_served_apart(start: type[Process], tmp_path: Path) -> None:
     assert found.probabilities.tolist() == whole.predict(query).probabilities.tolist()
 
 
-def test_a_part_is_read_from_the_store_alone(tmp_path: Path) -> None:
+def test_serving_a_part_needs_only_the_store(tmp_path: Path) -> None:
     """Each row is in one of them, also where blocks follow the full snapshot."""
     job = write_job(tmp_path, store={"url": "store", "compact_after": {"blocks": 2}})
     assert run("train", job, "--quiet").exit_code == 0
@@ -121,7 +125,7 @@ def test_a_part_is_read_from_the_store_alone(tmp_path: Path) -> None:
         (("--frozen", "--parts", "here"), 2, "'here' is not HOST:PORT"),
     ],
 )
-def test_what_cannot_be_is_rejected(
+def test_invalid_options_are_rejected(
     tmp_path: Path, arguments: tuple[str, ...], code: int, said: str
 ) -> None:
     given = [argument.format(folder=tmp_path) for argument in arguments]

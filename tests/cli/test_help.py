@@ -51,7 +51,7 @@ def calls(text: str) -> Iterator[list[str]]:
 
 
 @pytest.mark.parametrize("name", COMMANDS)
-def test_every_help_has_examples_that_can_be_typed(name: str) -> None:
+def test_every_help_page_has_valid_example_commands(name: str) -> None:
     _, _, examples = COMMANDS[name].help.partition("Examples:")
     found = [*calls(examples)]
     assert any(words[0] == name.split(maxsplit=1)[0] for words in found), (
@@ -72,7 +72,7 @@ def test_every_help_has_examples_that_can_be_typed(name: str) -> None:
 
 
 @pytest.mark.parametrize("name", COMMANDS)
-def test_paragraphs_are_not_broken_where_the_source_is(name: str) -> None:
+def test_help_paragraphs_ignore_source_line_breaks(name: str) -> None:
     for paragraph in COMMANDS[name].help.split("\n\n"):
         assert "\n" not in paragraph or "Examples:" in paragraph
 

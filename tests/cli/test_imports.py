@@ -30,7 +30,7 @@ OF_OTHER_JOBS = (
         (["--help"], "typer", ("numba", "pyarrow", "grpc")),
     ],
 )
-def test_a_command_leaves_out_what_it_does_not_use(tmp_path, arguments, used, unused):
+def test_command_does_not_import_unused_modules(tmp_path, arguments, used, unused):
     command = [sys.executable, "-c", PROGRAM, *arguments]
     subprocess.run(command, cwd=tmp_path, check=True, capture_output=True, timeout=240)
     modules = set((tmp_path / "modules").read_text().splitlines())

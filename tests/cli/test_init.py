@@ -56,7 +56,7 @@ def test_the_job_validates_and_trains_from_another_folder():
 
 
 @pytest.mark.parametrize("rows", [2_000, 6_000])
-def test_a_table_of_numbers_gives_a_job_that_learns(rows):
+def test_numeric_table_gives_a_job_that_learns(rows):
     x = np.random.default_rng(0).normal(size=(rows, 3))
     table = np.column_stack([x, 100 + x @ [15, -15, 15]])
     np.savetxt("a.csv", table, "%.3f", ",", header="a,b,${HOME},amount", comments="")
@@ -65,7 +65,7 @@ def test_a_table_of_numbers_gives_a_job_that_learns(rows):
     assert json.loads(Path("metrics.json").read_text())["rmse"] < table[:, 3].std() / 2
 
 
-def test_the_job_may_lie_in_the_folder_of_its_data(monkeypatch):
+def test_job_file_can_be_in_the_data_folder(monkeypatch):
     Path("examples/data/headlines.jsonl").unlink()
     monkeypatch.chdir("examples/data")
     run("init", ".")
@@ -104,7 +104,7 @@ def test_an_error_writes_no_file(words, code, message):
         ("movietweetings/ratings.dat.gz", "rating", 10_000),
     ],
 )
-def test_a_public_log_beats_the_base_rate(file, label, examples):
+def test_job_for_a_public_dataset_beats_the_base_rate(file, label, examples):
     if not (DATA / file).exists():
         pytest.skip(f"needs {file} where TRILITH_DATA points")
     run("init", str(DATA / file), "--label", label)
@@ -164,7 +164,7 @@ def test_a_closed_loop_trains_on_feedback(job):
         until(lambda: np.subtract(*scores("check", at_us)) > 0.2, "the model prefers new-a")
 
 
-def test_a_closed_loop_logs_shown_items_corrects_for_position_and_explores():
+def test_closed_loop_logs_impressions_corrects_position_bias_and_explores():
     def job(*options):
         usual = ["--label", "cooked", "--online", "--force", "--json"]
         return json.loads(run("init", RECIPES, *usual, *options).stdout)["job"]
@@ -177,7 +177,7 @@ def test_a_closed_loop_logs_shown_items_corrects_for_position_and_explores():
     assert job("--model=fm")["serve"]["uncertainty"]
 
 
-def test_a_log_with_a_reserved_column_gets_a_recommender_that_trains_on_events():
+def test_log_with_a_reserved_column_gets_a_trainable_recommender():
     runpy.run_path("examples/purchases.py", run_name="__main__")
     head, *lines = Path("examples/data/purchases.csv").read_text().splitlines()[:2_001]
     Path("purchases.csv").write_text(

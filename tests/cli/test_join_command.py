@@ -82,7 +82,7 @@ def test_the_command_joins_streams_of_the_log(tmp_path: Path, parts: int) -> Non
 @pytest.mark.parametrize(
     ("parts", "logs"), [(1, ["", "/1", "/2", "/3"]), (2, ["/0", "/1", "/2", "/3"])]
 )
-def test_partitions_follow_the_workers_and_never_shrink(
+def test_partition_count_follows_the_workers_and_never_shrinks(
     tmp_path: Path, parts: int, logs: list[str]
 ) -> None:
     shown = [Impression(f"r{i // 2}", i % 2, i // 2 * S) for i in range(300)]
@@ -120,7 +120,7 @@ def test_a_part_that_does_not_exist_is_rejected(tmp_path: Path) -> None:
 
 
 @pytest.mark.system
-def test_a_job_that_joins_nothing_says_what_is_missing(tmp_path: Path) -> None:
+def test_job_without_a_join_reports_the_missing_settings(tmp_path: Path) -> None:
     result = CliRunner().invoke(app, ["join", str(write_job(tmp_path))])
     assert result.exit_code == 2
     assert "join: the job file has no join section" in result.output
@@ -137,7 +137,7 @@ def test_a_job_that_joins_nothing_says_what_is_missing(tmp_path: Path) -> None:
         ({**JOIN, "impressions": "../elsewhere"}, "impressions"),
     ],
 )
-def test_what_cannot_work_is_rejected_at_its_key(section: dict[str, Any], message: str) -> None:
+def test_invalid_setting_is_rejected_with_its_key(section: dict[str, Any], message: str) -> None:
     with pytest.raises(JobFileError, match=message) as caught:
         configure(parse_job(job_text(join=section)))
     assert caught.value.problems[0].key.startswith("join")

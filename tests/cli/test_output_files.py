@@ -64,7 +64,7 @@ def test_a_command_rejects_an_output_that_would_destroy_a_file(
     check_outputs(Path("job.yaml"), Path("b.csv"), Path("/dev/null"), Path("/dev/null"))
 
 
-def test_a_failed_write_leaves_the_old_file_whole(tmp_path: Path, monkeypatch) -> None:
+def test_failed_write_leaves_the_old_file_intact(tmp_path: Path, monkeypatch) -> None:
     def fill_disk(path: Path, *_, **__) -> None:
         path.write_bytes(b"ne")
         raise OSError(errno.ENOSPC, "No space left on device")

@@ -47,7 +47,7 @@ def predict(*arguments: object, stdin: str | None = None) -> Result:
     return CliRunner().invoke(app, ["predict", *map(str, arguments)], input=stdin)
 
 
-def test_candidates_spelled_out(target: str) -> None:
+def test_candidates_can_be_passed_as_arguments(target: str) -> None:
     result = predict(
         "-t", target, "-x", "user_id=3,user_age=25", "-c", "item_id=1,item_tags=4|5", "-c", "item_id=2"
     )  # fmt: skip
@@ -56,7 +56,7 @@ def test_candidates_spelled_out(target: str) -> None:
     assert "small@" in result.output
 
 
-def test_the_answer_as_json(target: str) -> None:
+def test_response_can_be_printed_as_json(target: str) -> None:
     result = predict(
         "-t", target, "-x", "user_id=3", "-c", "item_id=1", "-c", "item_id=2", "--json"
     )
@@ -67,7 +67,7 @@ def test_the_answer_as_json(target: str) -> None:
     assert response["staleness_s"] >= 0
 
 
-def test_candidates_of_a_file_and_of_standard_input(target: str, tmp_path: Path) -> None:
+def test_candidates_are_read_from_a_file_or_stdin(target: str, tmp_path: Path) -> None:
     lines = '{"item_id": 1, "item_tags": [4, 5]}\n\n{"item_id": 2}\n'
     file = tmp_path / "candidates.jsonl"
     file.write_text(lines, encoding="utf-8")
@@ -89,13 +89,13 @@ def test_candidates_of_a_file_and_of_standard_input(target: str, tmp_path: Path)
         (["-x", "user_id=1", "-c", "item_id=1", "-x", "item_id=2"], "send it in only one"),
     ],
 )
-def test_wrong_requests_are_exit_code_2(target: str, arguments: list[str], said: str) -> None:
+def test_invalid_requests_exit_with_code_2(target: str, arguments: list[str], said: str) -> None:
     result = predict("-t", target, *arguments)
     assert result.exit_code == 2
     assert said in " ".join(result.output.replace("│", " ").split())
 
 
-def test_a_line_separator_within_a_text_is_part_of_it(target: str) -> None:
+def test_unicode_line_separator_in_a_string_is_preserved(target: str) -> None:
     text = '\ufeff{"item_tags": ["one\u2028two"]}\n'
     result = predict("-t", target, "-c", "-", "--json", stdin=text)
     assert result.exit_code == 0, result.output
@@ -110,14 +110,14 @@ def test_a_line_separator_within_a_text_is_part_of_it(target: str) -> None:
         ('{"item_id": ' + "[" * 100_000 + "]" * 100_000 + "}", "nested too deeply"),
     ],
 )
-def test_wrong_lines_are_named(target: str, line: str, said: str) -> None:
+def test_invalid_lines_are_reported(target: str, line: str, said: str) -> None:
     result = predict("-t", target, "-c", "-", stdin=f'{{"item_id": 1}}\n{line}\n')
     assert result.exit_code == 2
     assert "line 2" in result.output
     assert said in result.output
 
 
-def test_candidates_may_be_one_array(target: str) -> None:
+def test_candidates_can_be_a_json_array(target: str) -> None:
     text = '[\n  {"item_id": 1},\n  {"item_id": 2}\n]\n'
     result = predict("-t", target, "-c", "-", "--json", stdin=text)
     assert json.loads(result.output)["candidates"] == [{"item_id": 1}, {"item_id": 2}]
@@ -125,13 +125,13 @@ def test_candidates_may_be_one_array(target: str) -> None:
     assert "object 2: not JSON" in " ".join(result.output.replace("│", " ").split())
 
 
-def test_nobody_there_is_exit_code_1() -> None:
+def test_unreachable_server_exits_with_code_1() -> None:
     result = predict("-t", rejecting(), "-c", "item_id=1", "--timeout", 1)
     assert result.exit_code == 1
     assert rejecting() in result.output
 
 
-def test_a_server_whose_authority_is_not_trusted_is_one_line(tmp_path: Path) -> None:
+def test_untrusted_server_certificate_gives_a_one_line_error(tmp_path: Path) -> None:
     """gRPC's own lines about handshakes are not for people."""
     cert, key = make_certificate(tmp_path)
     other = Authority(tmp_path, "other")

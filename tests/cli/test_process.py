@@ -32,7 +32,7 @@ _ENDLESS = {"format": "synthetic", "records": None}
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT], ids=["SIGTERM", "SIGINT"])
 @pytest.mark.quick
-def test_serve_answers_until_it_is_stopped(
+def test_serve_responds_until_stopped(
     start: type[Process], tmp_path: Path, number: signal.Signals
 ) -> None:
     """While the stream goes on (SIGTERM) and after its end (SIGINT); the exit code is 0."""
@@ -55,7 +55,7 @@ def test_serve_answers_until_it_is_stopped(
 
 
 @pytest.mark.quick
-def test_serve_learns_from_the_events_that_it_takes(start: type[Process], tmp_path: Path) -> None:
+def test_serve_trains_on_received_events(start: type[Process], tmp_path: Path) -> None:
     job = write_job(
         tmp_path,
         source={"format": "log", "path": "events/clicks"},
@@ -80,7 +80,7 @@ def test_serve_learns_from_the_events_that_it_takes(start: type[Process], tmp_pa
     assert re.search(r"examples\W+300", out)
 
 
-def test_serve_outlives_a_source_that_breaks_off(start: type[Process], tmp_path: Path) -> None:
+def test_serve_survives_a_source_failure(start: type[Process], tmp_path: Path) -> None:
     rows = "".join(f"u{i % 7},{i % 2}\n" for i in range(5_000))
     whole = gzip.compress(f"user,clicked\n{rows}".encode())
     (tmp_path / "clicks.csv.gz").write_bytes(whole[:-20])
@@ -100,7 +100,7 @@ def test_serve_outlives_a_source_that_breaks_off(start: type[Process], tmp_path:
     assert "clicks.csv.gz" in err
 
 
-def test_an_interrupted_training_says_how_far_it_came(start: type[Process], tmp_path: Path) -> None:
+def test_interrupted_training_reports_its_progress(start: type[Process], tmp_path: Path) -> None:
     process = start("train", write_job(tmp_path, source=_ENDLESS), "--plain")
     process.wait_for(r"\d+ examples")
     code, out, err = process.end(signal.SIGINT)
@@ -112,7 +112,7 @@ def test_an_interrupted_training_says_how_far_it_came(start: type[Process], tmp_
 
 
 @pytest.mark.quick
-def test_a_killed_training_goes_on_where_its_store_is(start: type[Process], tmp_path: Path) -> None:
+def test_killed_training_resumes_from_its_store(start: type[Process], tmp_path: Path) -> None:
     """Killed twice in an endless stream, then run to a later offset: the same digest as without a store."""
 
     def digest(process: Process) -> str:
@@ -154,7 +154,7 @@ def test_a_killed_training_goes_on_where_its_store_is(start: type[Process], tmp_
 
 
 @pytest.mark.parametrize("key", ["serve.listen", "serve.metrics", "admin.listen", "events.listen"])
-def test_a_port_in_use_is_one_line_before_the_store_is_touched(
+def test_port_in_use_gives_a_one_line_error_before_the_store_is_touched(
     start: type[Process], tmp_path: Path, key: str
 ) -> None:
     with socket.create_server(("127.0.0.1", 0)) as other:
@@ -183,7 +183,7 @@ def test_help_imports_nothing_heavy() -> None:
     assert done.stdout.strip() == "[]"
 
 
-def test_a_page_that_nobody_requests_imports_no_http_library() -> None:
+def test_status_page_imports_no_http_library_until_requested() -> None:
     program = (
         "import sys, trilith.cluster.status_page.server; from trilith.base.rpc.web_server import WebServer; "
         "WebServer('127.0.0.1', 0, print).close(); print('aiohttp' in sys.modules)"

@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from trilith.worker.metrics.progress import RunProgress
 
 
-def test_lines_go_on_if_elapsed_time_goes_back() -> None:
+def test_progress_lines_continue_if_elapsed_time_decreases() -> None:
     out = io.StringIO()
     reporter = LineReporter(Console(file=out, width=200))
     for elapsed_s in (0.0, 1.0, 100.0, 104.0, 0.5, 2.0, 6.0):  # 0.5: a coordinator that took over
@@ -28,7 +28,7 @@ def test_lines_go_on_if_elapsed_time_goes_back() -> None:
     assert reported == [0.0, 100.0, 0.5, 6.0]
 
 
-def test_a_change_of_state_is_a_line_and_state_still_is_none() -> None:
+def test_state_change_prints_a_line_and_an_unchanged_pause_does_not() -> None:
     out = io.StringIO()
     reporter = LineReporter(Console(file=out, width=200))
     states = {0.0: "training", 1.0: "paused", 20.0: "paused", 21.0: "training", 22.0: "finished"}
@@ -40,7 +40,7 @@ def test_a_change_of_state_is_a_line_and_state_still_is_none() -> None:
     assert lines[3].endswith("  end of stream")
 
 
-def test_a_stall_is_on_each_line_and_on_the_panel() -> None:
+def test_stall_is_shown_on_each_line_and_on_the_panel() -> None:
     out, stall = io.StringIO(), "Nothing has been learned for 30 s, though the stream has more"
     progress = replace(progress_at(0.0), stall=stall)
     LineReporter(Console(file=out, width=300)).progress(progress)
@@ -48,7 +48,7 @@ def test_a_stall_is_on_each_line_and_on_the_panel() -> None:
     assert any(stall in line for line in on_screen(80, progress=progress))
 
 
-def test_a_quiet_command_tells_what_is_wrong_alone() -> None:
+def test_quiet_command_reports_only_problems() -> None:
     out = io.StringIO()
     reporter = QuietReporter(Console(file=out, width=200))
     reporter.step("compiling")

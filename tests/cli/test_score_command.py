@@ -41,7 +41,7 @@ def scored(store: Path, file: object, out: Path, *arguments: object) -> list[dic
     return found
 
 
-def test_every_record_has_its_row_in_the_order_of_the_file(store: Path, tmp_path: Path) -> None:
+def test_output_has_one_row_per_record_in_file_order(store: Path, tmp_path: Path) -> None:
     """Whatever is wrong with a record; those around it are predicted as if it were not there."""
     whole = scored(store, DATA, tmp_path / "whole.csv", "--keep", "recipe")
     assert [row["record"] for row in whole] == [str(n) for n in range(len(RECORDS))]
@@ -77,7 +77,7 @@ def test_formats_carry_the_same_predictions(store: Path, tmp_path: Path) -> None
         np.testing.assert_array_equal(values, expected)
 
 
-def test_a_server_and_its_store_give_the_same(
+def test_server_and_store_give_the_same_scores(
     store: Path, tmp_path: Path, start: type[Process]
 ) -> None:
     """Through trilith score, and through a call of Predict, to a millionth."""
@@ -99,7 +99,7 @@ def test_a_server_and_its_store_give_the_same(
     assert abs(float(response.probabilities[0]) - expected[7]) <= 1e-6
 
 
-def test_kept_text_is_no_formula_in_csv_and_unchanged_elsewhere(
+def test_kept_text_is_formula_escaped_in_csv_and_unchanged_elsewhere(
     store: Path, tmp_path: Path
 ) -> None:
     formulas = [
@@ -124,7 +124,7 @@ def test_kept_text_is_no_formula_in_csv_and_unchanged_elsewhere(
     assert [row["=note"] for row in found] == formulas + plain
 
 
-def test_standard_input_to_standard_output(store: Path) -> None:
+def test_score_reads_stdin_and_writes_stdout(store: Path) -> None:
     records = "\n".join([HEADER, *RECORDS[:3]]).encode()
     result = run("score", JOB, "-", "--out", "-", "--store", store, stdin=records)
     assert result.exit_code == 0, result.output
@@ -162,7 +162,7 @@ def test_each_item_of_a_list_has_a_row(tmp_path: Path) -> None:
         (HEADER, ("--format", "xml"), 2, "csv, tsv, jsonl"),
     ],
 )
-def test_what_cannot_be_is_said_and_nothing_is_written(
+def test_invalid_arguments_are_reported_and_nothing_is_written(
     store: Path, tmp_path: Path, header: str, arguments: tuple[str, ...], code: int, said: str
 ) -> None:
     (tmp_path / "new.csv").write_text(f"{header}\n{RECORDS[0]}\n", encoding="utf-8")
@@ -173,7 +173,7 @@ def test_what_cannot_be_is_said_and_nothing_is_written(
     assert [file.name for file in tmp_path.iterdir()] == ["new.csv"]
 
 
-def test_the_file_that_is_scored_is_not_written_over(store: Path, tmp_path: Path) -> None:
+def test_input_file_is_not_overwritten(store: Path, tmp_path: Path) -> None:
     file, link = tmp_path / "new.csv", tmp_path / "link.csv"
     file.write_text(f"{HEADER}\n{RECORDS[0]}\n", encoding="utf-8")
     link.symlink_to(file)
@@ -184,7 +184,7 @@ def test_the_file_that_is_scored_is_not_written_over(store: Path, tmp_path: Path
     assert file.read_text(encoding="utf-8") == f"{HEADER}\n{RECORDS[0]}\n"
 
 
-def test_a_file_without_a_usable_record_is_exit_code_5(store: Path, tmp_path: Path) -> None:
+def test_file_without_a_usable_record_exits_with_code_5(store: Path, tmp_path: Path) -> None:
     (tmp_path / "new.csv").write_text(f"{HEADER}\n,,,,long,,\n", encoding="utf-8")
     out = tmp_path / "scored.csv"
     result = run("score", JOB, tmp_path / "new.csv", "--out", out, "--store", store)

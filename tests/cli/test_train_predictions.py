@@ -85,7 +85,7 @@ def test_items_keep_their_list_index_when_negatives_are_sampled(tmp_path):
     assert rows["item"].count(2) == N
 
 
-def test_drawn_negatives_have_no_row(tmp_path):
+def test_generated_negatives_have_no_output_row(tmp_path):
     write_log(tmp_path / "logs/a.csv", [line[:-2] for line in LINES], "ts,item")
     rows, _ = trained(tmp_path, label=None, negatives={"draw": {"columns": ["item"]}})
     assert rows["record"] == list(range(N))

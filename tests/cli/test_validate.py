@@ -70,7 +70,9 @@ def test_the_data_is_described_from_its_first_record_to_its_last(tmp_path: Path)
 
 @pytest.mark.system
 @pytest.mark.parametrize("place", [0, 1, 2])
-def test_what_training_rejects_is_rejected_wherever_it_is(tmp_path: Path, place: int) -> None:
+def test_records_that_training_rejects_are_found_at_any_position(
+    tmp_path: Path, place: int
+) -> None:
     (tmp_path / "logs").mkdir()
     parts = [["1", "0"] * 1_000 for _ in range(3)]
     parts[place] = ["buy", "view"] * 1_000
@@ -85,7 +87,7 @@ def test_what_training_rejects_is_rejected_wherever_it_is(tmp_path: Path, place:
 
 
 @pytest.mark.system
-def test_another_kind_of_file_is_looked_at_too(tmp_path: Path) -> None:
+def test_files_with_another_name_pattern_are_also_sampled(tmp_path: Path) -> None:
     (tmp_path / "logs").mkdir()
     for day in range(9):
         write_log(tmp_path / "logs" / f"web-{day}.csv", day, ["1", "0"] * 50)
@@ -94,7 +96,7 @@ def test_another_kind_of_file_is_looked_at_too(tmp_path: Path) -> None:
     assert "quarantined: 20 × label 'click' is not 0 and 1" in result.output
 
 
-def test_metrics_by_a_column_of_lists_are_rejected_by_all(tmp_path: Path) -> None:
+def test_grouping_metrics_by_a_list_column_fails_validate_and_train(tmp_path: Path) -> None:
     columns = {"ts": [BEGIN_S] * 9, "user": ["a"] * 9, "price": [1] * 9, "click": [0] * 9}
     pq.write_table(pa.table({**columns, "tags": [["x"]] * 9}), tmp_path / "log.parquet")
     source = {"format": "parquet", "path": "log.parquet"}
@@ -106,7 +108,7 @@ def test_metrics_by_a_column_of_lists_are_rejected_by_all(tmp_path: Path) -> Non
 
 
 @given(length=st.integers(0, 100_000), count=st.integers(3, 12))
-def test_samples_reach_from_end_to_end_and_do_not_overlap(length: int, count: int) -> None:
+def test_samples_span_the_data_without_overlap(length: int, count: int) -> None:
     spans = sample_spans(length, count)
     covered = [offset for begin, end in spans for offset in (begin, end)]
     assert covered == sorted(covered)
@@ -115,14 +117,14 @@ def test_samples_reach_from_end_to_end_and_do_not_overlap(length: int, count: in
     assert not length or (covered[0], covered[-1]) == (0, length)
 
 
-def test_of_every_kind_the_first_the_middle_and_the_last_partition_are_looked_at() -> None:
+def test_first_middle_and_last_partition_of_each_kind_are_sampled() -> None:
     names = [*(f"web/{day}.csv@0123456789ab" for day in range(30)), "app.csv", "old.csv"]
     chosen = partitions_to_sample(names)
     assert chosen == [names[0], names[14], names[29], "app.csv", "old.csv"]
 
 
 @pytest.mark.parametrize(("idle", "is_reported"), [("2s", True), ("10s", False), ("1m", False)])
-def test_a_joiner_that_a_short_pause_of_senders_misleads_is_told(
+def test_validate_warns_if_join_idle_is_too_short(
     tmp_path: Path, idle: str, *, is_reported: bool
 ) -> None:
     join = {"labels": {"click": {"window": "1m"}}, "idle": idle, "lateness": "2s"}

@@ -83,7 +83,7 @@ def saved(folder, store: str = "store"):
 
 
 @pytest.mark.parametrize(("command", "code"), [("serve", 0), ("train", 143)])
-def test_while_it_compiles_it_lives_and_is_not_ready_and_ends_when_it_is_told(
+def test_compiling_process_is_live_but_not_ready_and_stops_on_sigterm(
     start, tmp_path, command: str, code: int
 ) -> None:
     (tmp_path / "compiler.py").write_text(ENDLESS_COMPILER)
@@ -106,7 +106,7 @@ def test_while_it_compiles_it_lives_and_is_not_ready_and_ends_when_it_is_told(
     assert read_leases(open_location(str(tmp_path / "store")))[-1].released
 
 
-def test_after_sigterm_it_says_that_it_is_not_ready_and_answers_on(start, tmp_path) -> None:
+def test_server_reports_not_ready_but_keeps_serving_after_sigterm(start, tmp_path) -> None:
     serve = {"listen": "127.0.0.1:0", "http": "127.0.0.1:0", "notice": "10m"}
     process = start("serve", write_job(tmp_path, serve=serve), "--plain")
     web = Web(process.wait_for(r"serving HTTP at (\S+)")[1])
@@ -124,7 +124,7 @@ def test_after_sigterm_it_says_that_it_is_not_ready_and_answers_on(start, tmp_pa
     assert process.end(signal.SIGTERM)[0] == 143  # who says so twice does not wait
 
 
-def test_sighup_has_files_read_again_until_the_terminal_is_gone(tmp_path, monkeypatch) -> None:
+def test_sighup_reloads_files_until_the_terminal_is_closed(tmp_path, monkeypatch) -> None:
     (tmp_path / "token").touch()
     files, terminal = WatchedFiles([tmp_path / "token"]), [True]
     files.read()
@@ -142,9 +142,7 @@ def test_sighup_has_files_read_again_until_the_terminal_is_gone(tmp_path, monkey
         signal.signal(signal.SIGHUP, before)
 
 
-def test_who_waits_follows_the_store_passes_events_on_and_takes_over_from_the_dead(
-    start, tmp_path
-) -> None:
+def test_waiting_server_follows_the_store_forwards_events_and_takes_over(start, tmp_path) -> None:
     job = write_job(tmp_path, **LIVE)
     first = start("serve", job, "--plain")
     first.wait_for("serving small on")
@@ -165,9 +163,7 @@ def test_who_waits_follows_the_store_passes_events_on_and_takes_over_from_the_de
     assert [process.end(signal.SIGINT)[0] for process in (second, third)] == [0, 0]
 
 
-def test_who_waits_with_another_feature_serves_what_was_learned_and_goes_on_from_it(
-    start, tmp_path
-) -> None:
+def test_waiting_server_with_a_new_feature_serves_and_resumes_the_model(start, tmp_path) -> None:
     job = write_job(tmp_path, store={"url": "store"})
     with serving(resolve(load_job(job))) as run, PredictClient(run.addresses) as client:
         until(lambda: sum(saved(tmp_path).positions.values()) == 2_000)
@@ -187,7 +183,7 @@ def test_who_waits_with_another_feature_serves_what_was_learned_and_goes_on_from
     assert found == pytest.approx(wanted.probabilities.tolist(), abs=1e-6)
 
 
-def test_who_waits_answers_with_the_promoted_model_from_its_first_request(start, tmp_path) -> None:
+def test_waiting_server_uses_the_promoted_model_from_its_first_request(start, tmp_path) -> None:
     candidate, champion = learned(tmp_path, "candidate"), source_of(tmp_path, "champion")
     job = tmp_path / champion.file
     job.write_text(champion.text)
@@ -202,7 +198,7 @@ def test_who_waits_answers_with_the_promoted_model_from_its_first_request(start,
         process.end(signal.SIGINT)
 
 
-def test_who_waits_serves_the_last_good_weights_while_the_guard_holds(start, tmp_path) -> None:
+def test_waiting_server_serves_the_last_good_weights_during_a_guard_hold(start, tmp_path) -> None:
     job = write_job(tmp_path, **LIVE)
 
     def learn(positions: int) -> int:
@@ -238,9 +234,7 @@ def test_who_waits_serves_the_last_good_weights_while_the_guard_holds(start, tmp
         process.end(signal.SIGINT)
 
 
-def test_who_waits_goes_on_from_an_older_checkpoint_where_the_newest_is_damaged(
-    start, tmp_path
-) -> None:
+def test_waiting_server_uses_an_older_checkpoint_if_the_newest_is_corrupt(start, tmp_path) -> None:
     job = write_job(tmp_path, store={"url": "store"})
     for more in (["--max-examples", "1000"], []):
         assert start("train", job, "--plain", *more).end()[0] == 0
@@ -268,7 +262,7 @@ def test_another_job_does_not_share_the_ports(start, tmp_path) -> None:
         (["--from", "3"], "cannot be combined with --wait"),
     ],
 )
-def test_what_does_not_go_with_waiting_is_rejected(tmp_path, options, reported: str) -> None:
+def test_options_incompatible_with_wait_are_rejected(tmp_path, options, reported: str) -> None:
     command = ["serve", str(write_job(tmp_path)), "--wait", *options]
     result = CliRunner().invoke(app, command, env={"COLUMNS": "300"})
     assert (result.exit_code, reported in result.output) == (2, True), result.output

@@ -68,7 +68,7 @@ def test_the_api_server_accepts_the_pods_of_a_ray_cluster(kubectl) -> None:
     ("change", "why"),
     [({"livenesProbe": {}}, "unknown field"), ({"securityContext": {}}, "violates PodSecurity")],
 )
-def test_the_api_server_rejects_a_slip(kubectl, change: dict, why: str) -> None:
+def test_api_server_rejects_an_invalid_manifest(kubectl, change: dict, why: str) -> None:
     template = objects("one")["Deployment"]["spec"]["template"]
     template["spec"]["containers"][0].update(change)
     with pytest.raises(AssertionError, match=why):
@@ -85,7 +85,7 @@ def test_compose_accepts_its_file() -> None:
     assert Path(build["additional_contexts"]["wheel"]) == ROOT / "dist"
 
 
-def test_systemd_has_nothing_to_say_of_the_unit(tmp_path: Path) -> None:
+def test_systemd_accepts_the_unit_without_warnings(tmp_path: Path) -> None:
     needs("systemd-analyze")
     program = tmp_path / "a" / "bin" / "trilith"
     program.parent.mkdir(parents=True)

@@ -56,7 +56,7 @@ def mounted(recipe, path) -> str | None:
 
 
 @pytest.mark.parametrize("name", RECIPES)
-def test_what_the_job_writes_stays_and_its_tokens_are_there(name: str) -> None:
+def test_job_state_and_tokens_are_on_mounted_volumes(name: str) -> None:
     recipe, plan = RECIPES[name], plan_of(RECIPES[name])
     assert mounted(recipe, plan.store.url) == "state"
     assert mounted(recipe, plan.streams) == {"head": "events", "node": "tmp"}.get(name, "state")
@@ -72,7 +72,7 @@ def test_what_the_job_writes_stays_and_its_tokens_are_there(name: str) -> None:
 
 
 @pytest.mark.parametrize("name", [name for name in RECIPES if name != "node"])
-def test_the_command_is_one_of_ours_and_has_time_to_stop(name: str) -> None:
+def test_command_is_valid_and_has_a_shutdown_grace_period(name: str) -> None:
     recipe, serve = RECIPES[name], plan_of().serve
     words = shlex.split(recipe.command[-1].rpartition("exec ")[2]) if name == "head" else None
     program, verb, *rest = words or recipe.command
@@ -83,7 +83,7 @@ def test_the_command_is_one_of_ours_and_has_time_to_stop(name: str) -> None:
     assert recipe.grace_s > serve.notice_s + serve.grace_s + SAVING_S
 
 
-def test_the_image_has_the_ports_the_store_and_the_user_of_the_others() -> None:
+def test_image_ports_store_and_user_match_the_deployment_recipes() -> None:
     plan = plan_of()
     assert set(map(int, instructions("EXPOSE")[0].split())) == set(ports_of(plan).values())
     assert f"TRILITH_TARGET={plan.store.url}" in instructions("ENV")[0].split()
@@ -100,7 +100,7 @@ def test_compose_publishes_and_checks_ports_of_the_job() -> None:
     assert service["read_only"]
 
 
-def test_a_deployment_is_probed_and_reached_where_the_job_listens() -> None:
+def test_deployment_probes_and_service_use_the_job_ports() -> None:
     [container], service = POD["spec"]["containers"], ONE["Service"]["spec"]
     ports = ports_of(plan_of())
     assert {port["name"]: port["containerPort"] for port in container["ports"]} == ports
@@ -118,7 +118,7 @@ def test_the_pods_of_the_ray_cluster_have_the_shipped_settings(name: str) -> Non
     assert shipped_settings().items() <= RECIPES[name].environment.items()
 
 
-def test_the_service_of_the_ray_cluster_has_every_replica_in_any_pod() -> None:
+def test_ray_cluster_service_reaches_every_replica_in_any_pod() -> None:
     plan, service = plan_of(spread=ProcessCounts()), RAY["Service"]["spec"]
     wanted = {"grpc-events": ports_of(plan)["grpc-events"]}
     for number, server in enumerate(plan.serve.servers):
@@ -140,12 +140,12 @@ def test_the_streams_are_on_a_volume_of_one_machine(folder: str, pod: dict) -> N
     assert modes[volume["persistentVolumeClaim"]["claimName"]] == ["ReadWriteOnce"]
 
 
-def test_beside_keeps_the_volume_and_the_affinity_of_one() -> None:
+def test_beside_overlay_extends_the_one_overlay_without_patches() -> None:
     beside = yaml.safe_load((DEPLOY / "kubernetes/beside/kustomization.yaml").read_text())
     assert (beside["resources"], beside.get("patches")) == (["../one"], None)
 
 
-def test_rays_metrics_use_no_port_of_the_job() -> None:
+def test_ray_metrics_port_does_not_conflict_with_job_ports() -> None:
     plan = plan_of(spread=ProcessCounts())
     taken = {port + n for port in ports_of(plan).values() for n in range(len(plan.serve.servers))}
     port = int(NODES["rayStartParams"]["metrics-export-port"])
@@ -182,7 +182,7 @@ def test_only_shared_machines_and_replicas_lower_a_shards_default_limit() -> Non
     assert limit("shard", "shard") is None
 
 
-def test_a_drain_or_a_lost_node_takes_one_replica_at_most() -> None:
+def test_node_drain_or_loss_removes_at_most_one_replica() -> None:
     budget, pod = RAY["PodDisruptionBudget"]["spec"], NODES["template"]
     assert budget["minAvailable"] == NODES["replicas"] - 1
     [apart] = pod["spec"]["affinity"]["podAntiAffinity"][

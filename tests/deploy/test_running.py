@@ -66,7 +66,7 @@ def assert_kernels_were_within(container) -> None:
     assert "TRILITH_KERNELS" not in container.said, container.said
 
 
-def test_compose_goes_from_nothing_to_a_model_that_outlives_the_container(site, tmp_path) -> None:
+def test_compose_trains_a_model_from_scratch_that_outlives_the_container(site, tmp_path) -> None:
     first = site.start(recipes.of_compose())
     first.answers("/readyz")
     assert first.process.uids().real == 10001
@@ -91,21 +91,21 @@ def test_compose_goes_from_nothing_to_a_model_that_outlives_the_container(site, 
         assert_kernels_were_within(container)
 
 
-def test_a_start_finds_the_bytecode_of_every_module(site) -> None:
+def test_image_has_precompiled_bytecode_for_every_module(site) -> None:
     container = site.start(replace(recipes.of_compose(), environment={"PYTHONVERBOSE": "1"}))
     container.answers("/readyz")
     assert "/trilith/__init__.py\n" in container.said
     assert re.findall(r"# code object from (/.*\.py)\n", container.said) == []
 
 
-def test_a_user_whom_the_image_does_not_know_runs_it(site) -> None:
+def test_image_runs_as_an_arbitrary_user(site) -> None:
     container = site.start(replace(of_pod(POD), user="1000650000:0"))
     container.answers("/readyz")
     teach(container, "lamp")
     assert_kernels_were_within(container)
 
 
-def test_a_pod_beside_passes_clicks_on_and_learns_once_the_other_has_ended(site) -> None:
+def test_waiting_pod_forwards_clicks_and_trains_after_the_other_stops(site) -> None:
     [encoded] = POD["containers"]
     ports = {port["name"]: port["containerPort"] for port in encoded["ports"]}
 
@@ -132,7 +132,7 @@ def test_a_pod_beside_passes_clicks_on_and_learns_once_the_other_has_ended(site)
     assert_kernels_were_within(new)
 
 
-def test_a_pod_learns_where_the_one_beside_it_is_killed(site) -> None:
+def test_waiting_pod_takes_over_training_if_the_other_is_killed(site) -> None:
     old = site.start(of_pod(POD))
     old.answers("/readyz")
     teach(old, "chair")
@@ -143,7 +143,7 @@ def test_a_pod_learns_where_the_one_beside_it_is_killed(site) -> None:
     teach(new, "lamp")
 
 
-def test_instances_of_the_unit_follow_each_other_on_the_same_ports(site) -> None:
+def test_systemd_instances_replace_each_other_on_the_same_ports(site) -> None:
     host = site.machine()
     line = re.search(r"grep -q '(.*?)'", (ROOT / "docs" / "guides" / "deploy.md").read_text())[1]
     old = site.start(recipes.of_unit("a"), host)
@@ -161,7 +161,7 @@ def test_instances_of_the_unit_follow_each_other_on_the_same_ports(site) -> None
     assert_kernels_were_within(new)
 
 
-def test_the_pods_of_the_ray_cluster_learn_and_answer(site) -> None:
+def test_ray_cluster_pods_train_and_serve(site) -> None:
     head_group, group = recipes.ray_groups(objects("ray")["RayCluster"])
     head = site.start(of_pod(head_group["template"]["spec"]))
     head.until(lambda: is_probed(head, head_group))

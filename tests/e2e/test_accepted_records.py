@@ -78,7 +78,7 @@ def screened(folder: Path, sections: dict[str, Any], stream: str, *objects: dict
         ),
     ],
 )
-def test_a_job_whose_feedback_reaches_no_training_does_not_serve(
+def test_job_does_not_serve_if_its_feedback_never_reaches_training(
     tmp_path: Path, sections: dict[str, Any], message: str, declared: str
 ) -> None:
     with pytest.raises(JobFileError, match=message):
@@ -146,7 +146,7 @@ def test_feedback_without_a_join_fails_until_another_job_has_joined(tmp_path: Pa
         ),
     ],
 )
-def test_only_the_unusable_record_is_found(
+def test_only_the_unusable_record_is_flagged(
     tmp_path: Path, sections, stream, good, changes, message
 ) -> None:
     _, found = screened(tmp_path, sections, stream, good, good | changes, good)
@@ -253,7 +253,7 @@ def test_a_time_in_another_unit_is_rejected_in_every_protocol(
 
 
 @pytest.mark.system
-def test_feedback_with_the_zero_values_of_go_is_a_click_now(loop) -> None:
+def test_feedback_with_go_zero_values_defaults_to_a_click_at_arrival_time(loop) -> None:
     _, web, events = loop
     before_us = SystemClock().now_us()
     body = {"RequestID": "go", "Item": 12.0, "Action": "", "Value": None, "EventTsUs": 0}
@@ -308,7 +308,7 @@ PAGE_TOKEN = {"file": "page.token", "feedback_only": True}
         ({"serve": {"origins": ["null"]}}, "origins"),
     ],
 )
-def test_access_settings_that_cannot_work_are_rejected(tmp_path: Path, sections, message) -> None:
+def test_invalid_access_settings_are_rejected(tmp_path: Path, sections, message) -> None:
     with pytest.raises(JobFileError, match=message):
         plan_of(tmp_path, **sections)
 
@@ -318,5 +318,5 @@ def test_the_job_never_uses_a_feedback_token_itself(tmp_path: Path) -> None:
     assert first_of(plan.events.tokens) == tmp_path / "a"
 
 
-def test_origins_reach_the_server(tmp_path: Path) -> None:
+def test_allowed_origins_are_passed_to_the_server(tmp_path: Path) -> None:
     assert plan_of(tmp_path, serve={"origins": ["http://a:1"]}).serve.origins == ("http://a:1",)

@@ -113,7 +113,7 @@ def expected(said: list[Said]) -> list[Said]:
     ],
     ids=["by example", "in batches, on three shards", "with statistics"],
 )
-def test_examples_have_what_was_last_said_of_their_item(
+def test_examples_get_the_latest_attributes_of_their_item(
     tmp_path: Path, changes: dict[str, Any]
 ) -> None:
     seen: list[Said] = []
@@ -136,7 +136,7 @@ def test_examples_have_what_was_last_said_of_their_item(
     assert all(len(ids) == 1 for ids in crossed.values())
 
 
-def test_an_attribute_stays_as_long_as_its_item_is_seen(tmp_path: Path) -> None:
+def test_attribute_does_not_expire_while_its_item_is_seen(tmp_path: Path) -> None:
     said, seen = (7, 2.0, 3.0), []
     shown = [(1, said), (2, said), *[(1, NOTHING)] * 100, (2, NOTHING)]
     features = [FEATURES[0], {**FEATURES[1], "ttl": "1m"}, *FEATURES[2:]]
@@ -148,7 +148,7 @@ def test_an_attribute_stays_as_long_as_its_item_is_seen(tmp_path: Path) -> None:
     assert seen == expected([said] * 102 + [NOTHING])
 
 
-def test_a_request_that_names_ids_alone_gets_what_was_last_said_and_its_own_word_counts(
+def test_request_gets_the_latest_attributes_unless_it_overrides_them(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     responded = answered_batches(monkeypatch)
@@ -185,7 +185,7 @@ def test_a_request_that_names_ids_alone_gets_what_was_last_said_and_its_own_word
         ),
     ],
 )
-def test_what_makes_no_sense_is_rejected_in_a_sentence(
+def test_invalid_attribute_settings_are_rejected_with_a_clear_message(
     tmp_path: Path, changes: dict[str, Any], says: str
 ) -> None:
     with pytest.raises(JobFileError) as rejected:

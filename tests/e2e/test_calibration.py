@@ -31,9 +31,7 @@ BY_DEVICE = {"by": "device", "values": [0, 1, 2]}
 
 @pytest.mark.system
 @pytest.mark.parametrize("grain", ["example", "batch"])
-def test_a_scaling_is_learned_with_the_weights_and_served_with_them(
-    tmp_path: Path, grain: str
-) -> None:
+def test_calibration_is_trained_and_served_with_the_weights(tmp_path: Path, grain: str) -> None:
     """Also where the job was stopped in the middle: all that was learned is the same, to the bit."""
 
     def learn(store: str, *records: int) -> str:
@@ -84,6 +82,6 @@ def test_a_scaling_is_learned_with_the_weights_and_served_with_them(
         ),
     ],
 )
-def test_a_calibration_that_cannot_be_is_rejected(changes: dict[str, Any], said: str) -> None:
+def test_invalid_calibration_is_rejected(changes: dict[str, Any], said: str) -> None:
     with pytest.raises(JobFileError, match=said):
         resolve(parse_job(job_text(features=FEATURES, **changes)))

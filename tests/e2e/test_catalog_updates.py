@@ -97,7 +97,7 @@ def test_updates_add_change_withdraw_and_restore_items(tmp_path, kind) -> None:
     assert recommend(price=Between(at_least=100), tags=["sale", "none"]) == ["i7"]
 
 
-def test_a_rare_filter_finds_items_that_no_source_proposes(tmp_path) -> None:
+def test_selective_filter_finds_items_that_no_candidate_source_proposes(tmp_path) -> None:
     rare = [{"item": f"r{at}", "tags": ["rare"], "price": at % 2} for at in range(30)]
     serve = {"recommend": {"item": "item", "available": "price"}}
     _, recommend = served(tmp_path, rare + clicks(900, 600), **KINDS["recommender"], serve=serve)
@@ -105,7 +105,7 @@ def test_a_rare_filter_finds_items_that_no_source_proposes(tmp_path) -> None:
     assert len(recommend(10, tags="rare")) == 10
 
 
-def test_updates_train_nothing_and_mistakes_are_quarantined(tmp_path) -> None:
+def test_catalog_updates_do_not_train_and_invalid_ones_are_quarantined(tmp_path) -> None:
     updates = [{"item": "i1", "stock": False}, {"item": "i2", "look": [0, 3, 0]}, {"item": "i1"}]
     mistakes = [
         {"user": 1, "item": "i1", "stock": True},
@@ -152,14 +152,14 @@ def test_lists_are_filled_in_and_logged_as_served(tmp_path) -> None:
     np.testing.assert_allclose(exported[:, 0], found.probabilities, atol=1e-6)
 
 
-def test_repeats_do_not_push_other_items_out_of_the_excluded(tmp_path) -> None:
+def test_repeats_do_not_evict_other_items_from_the_exclusion_list(tmp_path) -> None:
     had = [{"user": "ada", "item": f"i{at}", "click": 1} for at in (0, 1, 2, 3, *[4] * 9)]
     history = {"name": "read", "kind": "history", "of": "item", "by": "user", "last": 4}
     _, recommend = served(tmp_path, clicks() + had, features=[*FEATURES, history])
     assert {*recommend(user="ada")} == {f"i{at}" for at in (0, *range(5, 20))}
 
 
-def test_drawn_negatives_leave_popular_items_on_top(tmp_path) -> None:
+def test_sampled_negatives_keep_popular_items_on_top(tmp_path) -> None:
     rng = np.random.default_rng(0)
     items = np.where(
         rng.random(1_500) < 0.5, rng.integers(3, size=1_500), rng.integers(60, size=1_500)
@@ -176,13 +176,13 @@ def test_drawn_negatives_leave_popular_items_on_top(tmp_path) -> None:
     assert {*recommend(3)} == {"0", "1", "2"}
 
 
-def test_available_must_name_a_single_valued_attribute(tmp_path) -> None:
+def test_available_setting_must_name_a_single_valued_attribute(tmp_path) -> None:
     serve = {"recommend": {"item": "item", "available": "tags"}}
     with pytest.raises(JobFileError, match="allowed: stock, price"):
         resolve(load_job(shop_job(tmp_path, timed(clicks()), features=FEATURES, serve=serve)))
 
 
-def test_a_closed_loop_takes_updates_among_its_actions(tmp_path) -> None:
+def test_closed_loop_accepts_catalog_updates_among_its_actions(tmp_path) -> None:
     job = shop_job(
         tmp_path,
         [],

@@ -67,7 +67,7 @@ def looping(folder: Path, **sections: Any) -> Iterator[tuple[LocalRun, Callable[
 
 @pytest.mark.system
 @pytest.mark.parametrize("model", [{"kind": "logistic"}, *more([TORCH])], ids=str)
-def test_the_model_learns_from_what_it_showed(tmp_path: Path, model) -> None:
+def test_model_learns_from_its_own_impressions(tmp_path: Path, model) -> None:
     """Users click on item 1 whenever they see it, and on nothing else."""
     shown, rng, pause, clock = 0, random.Random(1), threading.Event(), SystemClock()  # noqa: S311
     with looping(tmp_path, model=model) as (run, wait_learned):
@@ -134,7 +134,7 @@ def test_several_workers_train_once_on_each_used_response(tmp_path: Path) -> Non
 
 @pytest.mark.system
 @pytest.mark.parametrize("workers", [1, *more([2])])
-def test_the_loop_closes_over_a_broker(tmp_path: Path, workers: int) -> None:
+def test_closed_loop_works_over_kafka(tmp_path: Path, workers: int) -> None:
     """What is shown, clicked and learned from are topics; a click is a message of whoever has it."""
     pytest.importorskip("confluent_kafka")
     with broker() as servers:
@@ -179,7 +179,7 @@ def test_the_loop_closes_over_a_broker(tmp_path: Path, workers: int) -> None:
         ),
     ],
 )
-def test_a_loop_that_cannot_close_is_rejected(
+def test_misconfigured_closed_loop_is_rejected(
     tmp_path: Path, sections: dict[str, Any], message: str
 ) -> None:
     text = job_text(**{**LOOP, **sections})

@@ -68,7 +68,7 @@ class Watched:
         self._learner.offer(ready)
 
 
-def test_what_was_served_is_logged_and_learned_from_bit_for_bit(
+def test_served_statistics_are_logged_and_trained_on_bit_for_bit(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     rng, clock, pause = np.random.default_rng(seed_of()), SystemClock(), threading.Event()
@@ -130,7 +130,7 @@ def test_what_was_served_is_logged_and_learned_from_bit_for_bit(
     assert served == learned
 
 
-def test_what_is_shown_and_done_counts_before_an_example_is_due(
+def test_impressions_and_actions_are_counted_before_the_example_is_due(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     predictors: list[Predictor] = []
@@ -161,7 +161,7 @@ def test_what_is_shown_and_done_counts_before_an_example_is_due(
 
 
 @pytest.mark.parametrize("time", ["event_ts_us", "ts"])
-def test_a_late_action_counts_at_its_own_time_for_the_hour_of_its_impression(
+def test_late_action_keeps_its_time_and_the_hour_feature_of_its_impression(
     tmp_path, monkeypatch, time
 ):
     hour_us, counted_batches = 3_600_000_000, []
@@ -211,9 +211,7 @@ def inputs_of(batch, row):
 
 
 @pytest.mark.parametrize("model", [{"kind": "fm", "dim": 2}, *more([TORCH])], ids=str)
-def test_histories_and_attributes_are_learned_from_as_they_were_served(
-    tmp_path, monkeypatch, model
-):
+def test_training_uses_histories_and_attributes_as_served(tmp_path, monkeypatch, model):
     rng, responded = np.random.default_rng(seed_of()), answered_batches(monkeypatch)
     served, learned = {}, {}
 

@@ -139,7 +139,7 @@ def _saved(story: Story, folder: Path) -> Location:
     return location
 
 
-def test_every_reader_loses_what_left_and_keeps_what_stayed(story: Story, tmp_path: Path) -> None:
+def test_every_reader_drops_deleted_rows_and_keeps_the_rest(story: Story, tmp_path: Path) -> None:
     location = _saved(story, tmp_path)
     manifest = story.commit()
     restored = restore_shards(location, manifest, [SPEC])[0]
@@ -163,7 +163,7 @@ def test_every_reader_loses_what_left_and_keeps_what_stayed(story: Story, tmp_pa
         assert counts == (0, RETURNED.size, KEPT.size, LATE.size), name
 
 
-def test_memory_of_what_left_is_given_back_to_readers(story: Story) -> None:
+def test_readers_free_the_memory_of_deleted_rows(story: Story) -> None:
     """Not only overdue: no row is held for them any more."""
     follower = Shard(SPEC)
     for block in story.blocks:

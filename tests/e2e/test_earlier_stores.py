@@ -60,14 +60,14 @@ def learn(plan: Plan, records: int) -> str:
 
 @pytest.mark.system
 @pytest.mark.parametrize("model", MODELS)
-def test_what_a_store_began_with_holds_to_the_end(model: str, tmp_path: Path) -> None:
+def test_store_keeps_its_original_settings_when_resumed(model: str, tmp_path: Path) -> None:
     whole = learn(plan_of(model, tmp_path / "whole", spelled_out=True), 2_000)
     learn(plan_of(model, tmp_path / "halves", spelled_out=True), 960)
     assert learn(plan_of(model, tmp_path / "halves", spelled_out=False), 2_000) == whole
 
 
 @pytest.mark.parametrize("model", MODELS)
-def test_numbers_keep_their_scale_where_the_store_knows_no_features(
+def test_numeric_features_are_not_normalized_for_a_store_without_features(
     model: str, tmp_path: Path
 ) -> None:
     """Stores older still have no names of features, and no quantiles to scale numbers by."""

@@ -68,7 +68,7 @@ def run(folder, stop_at=None, train=None, **keys):
         return local.run(stop), local.digest(), Counter(trained)
 
 
-def test_passes_that_overfit_stop_early_unless_that_is_turned_off():
+def test_overfitting_passes_stop_early_unless_disabled():
     new = clicks(first=ROWS)
     stopped, whole = (
         model(passes=9, early_stopping=stops).fit(clicks()) for stops in (True, False)
@@ -111,7 +111,7 @@ def learnable(rows=2_000, first=0):
 
 
 @pytest.mark.parametrize("keys", [{}, {"loss": "squared"}, {"passes": 3}])
-def test_a_repeated_table_suspends_the_verdict_until_new_rows_test_the_model(keys):
+def test_repeated_table_suspends_the_verdict_until_new_rows_arrive(keys):
     trained = model(**keys).fit(learnable())
     assert trained.metrics["verdict_good"]
     trained = deepcopy(trained.partial_fit(learnable().take(np.arange(2_000)[::-1])))
@@ -131,7 +131,7 @@ def test_a_loop_of_epochs_gets_one_warning():
     trained.partial_fit(learnable())
 
 
-def test_no_label_is_called_better_after_unchecked_passes():
+def test_no_label_is_reported_as_better_after_unvalidated_passes():
     table = learnable(400).append_column("z", learnable(400)["y"])
     trained = Model("deepfm", label=["y", "z"], features=FEATURES, passes=2).fit(table)
     verdicts = [label["verdict"] for label in trained.metrics["labels"].values()]
@@ -139,7 +139,7 @@ def test_no_label_is_called_better_after_unchecked_passes():
 
 
 @pytest.mark.parametrize("stops_early", [True, False])
-def test_the_verdict_of_a_job_reports_the_unchecked_passes_of_all_workers(tmp_path, stops_early):
+def test_job_verdict_reports_the_unvalidated_passes_of_all_workers(tmp_path, stops_early):
     train = {"passes": 2, "early_stopping": stops_early, "workers": 2, "active_workers": "all"}
     run(tmp_path, train=train, store={"url": "store"})
     with LocalRun(

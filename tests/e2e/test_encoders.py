@@ -157,9 +157,7 @@ def test_a_store_rejects_another_encoder_in_the_same_folder(tmp_path) -> None:
 
 
 @pytest.mark.system
-def test_a_new_machine_downloads_the_revision_that_the_store_remembers(
-    tmp_path, monkeypatch
-) -> None:
+def test_new_machine_downloads_the_revision_pinned_in_the_store(tmp_path, monkeypatch) -> None:
     cache, refs = tmp_path / "cache", {None: OLD}
 
     def snapshot_download(_name, revision, **_):

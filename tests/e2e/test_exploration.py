@@ -29,7 +29,7 @@ RECORDS = 300_000
 
 
 @pytest.mark.system
-def test_true_probabilities_lie_in_their_intervals(tmp_path: Path) -> None:
+def test_uncertainty_intervals_cover_the_true_probabilities(tmp_path: Path) -> None:
     """In 80 % of them, rare ids or frequent ones. The model comes from a store, as that of a restarted replica does."""
     text = job_text(
         source={"format": "synthetic", "records": RECORDS},
@@ -72,7 +72,7 @@ def test_true_probabilities_lie_in_their_intervals(tmp_path: Path) -> None:
         ({"label": {"column": "item_price", "loss": "squared"}}, "a single label that is 0 or 1"),
     ],
 )
-def test_a_model_that_cannot_know_how_sure_it_is_is_rejected(
+def test_uncertainty_is_rejected_for_models_that_do_not_support_it(
     changes: dict[str, Any], said: str
 ) -> None:
     with pytest.raises(JobFileError, match=said) as error:

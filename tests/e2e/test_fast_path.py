@@ -24,7 +24,7 @@ CANDIDATES = [
 
 
 @pytest.mark.parametrize("features", [[*FEATURES, TAGS, PAIR, *FIXED], [USER, ITEM, *FIXED]])
-def test_both_paths_agree(tmp_path, features):
+def test_fast_and_general_paths_agree(tmp_path, features):
     job = shop_job(tmp_path, features=features, statistics="auto", model={"kind": "deepfm"})
     train(job)
     predictor = stored(job).predictor(SystemClock())

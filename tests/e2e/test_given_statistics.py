@@ -64,7 +64,7 @@ def write(folder: Path, kind: str, rows: list[dict[str, Any]], name: str = "a") 
 
 
 @pytest.mark.parametrize("kind", ["csv", "jsonl", "parquet"])
-def test_what_records_say_is_believed_and_null_is_left_open(tmp_path: Path, kind: str) -> None:
+def test_statistics_in_records_are_used_and_nulls_stay_unset(tmp_path: Path, kind: str) -> None:
     write(tmp_path, kind, ROWS)  # an older file, from before they said anything
     write(
         tmp_path, kind, [row | {COUNT: value} for row, value in zip(ROWS, GIVEN, strict=True)], "b"
@@ -76,7 +76,7 @@ def test_what_records_say_is_believed_and_null_is_left_open(tmp_path: Path, kind
     assert np.isnan(found[RATE]).all()
 
 
-def test_lists_say_it_of_each_item_and_one_value_of_all(tmp_path: Path) -> None:
+def test_list_statistics_apply_per_item_and_scalars_apply_to_all_items(tmp_path: Path) -> None:
     rate = "item label rate 1h"
     pages = [
         {

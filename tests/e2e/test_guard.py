@@ -171,7 +171,7 @@ def until_held(run: LocalRun) -> int:
     return epoch
 
 
-def test_answers_stay_while_data_are_bad_and_after_a_restart(tmp_path: Path) -> None:
+def test_predictions_are_held_during_bad_data_and_after_a_restart(tmp_path: Path) -> None:
     source = Followed()
     plan = guarded(source, tmp_path / "store", "hold")
     with running(plan) as run:
@@ -194,7 +194,7 @@ def test_answers_stay_while_data_are_bad_and_after_a_restart(tmp_path: Path) -> 
         assert not np.array_equal(answers(run), held)
 
 
-def test_what_bad_data_taught_is_rolled_back_though_good_data_came_at_once(tmp_path: Path) -> None:
+def test_bad_data_is_rolled_back_even_if_good_data_follows_at_once(tmp_path: Path) -> None:
     source = Followed()
     with running(guarded(source, tmp_path / "store", "roll_back")) as run:
         learn_what_is_good(run, source)
@@ -207,7 +207,7 @@ def test_what_bad_data_taught_is_rolled_back_though_good_data_came_at_once(tmp_p
         assert run.target.status().skips == {"synthetic-0": ((begin, end),)}
 
 
-def test_nothing_is_rolled_back_where_a_stream_only_stood_still(tmp_path: Path) -> None:
+def test_paused_stream_causes_no_rollback(tmp_path: Path) -> None:
     source = Followed(stops=True)
     with running(guarded(source, tmp_path / "store", "roll_back")) as run:
         learn_what_is_good(run, source)

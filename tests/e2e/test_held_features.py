@@ -43,7 +43,7 @@ def job(**place: Any) -> dict[str, Any]:
 
 @pytest.mark.parametrize("kind", KINDS)
 @given(st.lists(st.none() | st.integers(0, 30), min_size=1, max_size=5), st.integers(0, 9))
-def test_whatever_is_asked_has_the_value_of_the_job(
+def test_requests_always_use_the_configured_feature_value(
     kind: dict[str, Any], places: list[int | None], value: int
 ) -> None:
     features = [{"name": "place", **kind, "in_requests": value}]
@@ -68,7 +68,7 @@ def test_a_value_that_the_feature_cannot_use_is_rejected() -> None:
 
 
 @pytest.mark.system
-def test_an_order_is_that_of_the_items_and_not_of_the_page(tmp_path: Path) -> None:
+def test_ranking_reflects_item_quality_and_not_slate_position(tmp_path: Path) -> None:
     """What stands first is clicked nearly always; of what stands below, item 0 alone is. It is never shown first."""
     rng = np.random.default_rng(5)
     lines = []

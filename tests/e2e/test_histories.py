@@ -130,7 +130,7 @@ JOBS: dict[str, dict[str, Any]] = {
 
 
 @pytest.mark.parametrize("name", JOBS)
-def test_examples_see_what_a_plain_replay_does(tmp_path: Path, name: str) -> None:
+def test_example_histories_match_a_reference_replay(tmp_path: Path, name: str) -> None:
     seen: list[list[int]] = []
 
     def observe(records: MicroBatch, batch: Batch, probabilities: F32) -> None:
@@ -146,7 +146,7 @@ def test_examples_see_what_a_plain_replay_does(tmp_path: Path, name: str) -> Non
     assert len(max(seen, key=len)) == LAST
 
 
-def test_a_request_that_names_ids_alone_gets_what_the_user_acted_on(
+def test_request_with_only_ids_gets_the_user_history(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     responded = answered_batches(monkeypatch)
@@ -179,7 +179,7 @@ RENAMED = {**FEATURES[1], "name": "article", "column": "item", "slot": ITEM_SLOT
     ],
     ids=["without", "without, of another name", "fewer", "of another name", "one more"],
 )
-def test_a_store_goes_on_with_other_histories(
+def test_store_resumes_with_changed_history_features(
     tmp_path: Path, features: list[dict[str, Any]]
 ) -> None:
     shown, store = stream(), {"url": str(tmp_path / "store")}
@@ -214,7 +214,7 @@ def test_a_store_goes_on_with_other_histories(
         ),
     ],
 )
-def test_what_makes_no_sense_is_rejected_in_a_sentence(
+def test_invalid_history_settings_are_rejected_with_a_clear_message(
     tmp_path: Path, changes: dict[str, Any], says: str
 ) -> None:
     with pytest.raises(JobFileError) as rejected:

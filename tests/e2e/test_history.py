@@ -103,7 +103,7 @@ def learned(job: Path, **options: Any) -> tuple[RunProgress, Positions, list[str
         ({}, 300),  # both have second 100: it is learned from the stream
     ],
 )
-def test_each_event_is_learned_from_one_side(
+def test_each_event_is_trained_on_from_either_history_or_the_live_stream(
     tmp_path: Path, stages: dict[str, Any], examples: int
 ) -> None:
     job = write(
@@ -149,7 +149,7 @@ def test_the_end_of_history_never_looks_like_the_end_of_the_stream(tmp_path: Pat
 
 
 @pytest.mark.system
-def test_it_goes_on_in_the_live_stream_with_its_own_boundary_and_without_history(
+def test_live_stage_resumes_with_the_stored_boundary_and_no_history_files(
     tmp_path: Path,
 ) -> None:
     job = write(tmp_path, store={"url": "kept"})
@@ -165,7 +165,7 @@ def test_it_goes_on_in_the_live_stream_with_its_own_boundary_and_without_history
 
 
 @pytest.mark.system
-def test_a_rollback_leads_back_into_history(tmp_path: Path) -> None:
+def test_rollback_can_return_to_the_history_stage(tmp_path: Path) -> None:
     job = write(tmp_path, store={"url": "kept"}, source={**PRESENT, "follow": True})
     plan, stop = resolve(load_job(job)), threading.Event()
     with LocalRun(plan, clock=SystemClock(), serve=False) as run:
@@ -189,13 +189,13 @@ def test_a_rollback_leads_back_into_history(tmp_path: Path) -> None:
 
 
 @pytest.mark.system
-def test_checking_a_job_says_where_its_history_ends(tmp_path: Path) -> None:
+def test_validate_reports_where_the_history_ends(tmp_path: Path) -> None:
     result = CliRunner().invoke(app, ["job", "validate", str(write(tmp_path))])
     assert f"history up to {until(80)[:10]}" in result.output
 
 
 @pytest.mark.system
-def test_a_history_that_is_not_there_is_told(tmp_path: Path) -> None:
+def test_missing_history_is_reported(tmp_path: Path) -> None:
     job = write(tmp_path)
     shutil.rmtree(tmp_path / "past")
     with pytest.raises(SourceError, match="past"):
@@ -203,7 +203,7 @@ def test_a_history_that_is_not_there_is_told(tmp_path: Path) -> None:
 
 
 @pytest.mark.system
-def test_a_store_learned_without_stages_is_not_learned_again_with_them(tmp_path: Path) -> None:
+def test_adding_stages_to_a_store_trained_without_them_is_rejected(tmp_path: Path) -> None:
     job = write(tmp_path, stages=None, store={"url": "kept"})
     learned(job)
     with pytest.raises(SpecError, match="trained without stages, but the job has them"):
@@ -242,7 +242,7 @@ LOG = {"format": "log", "path": "events"}
         ),
     ],
 )
-def test_what_could_not_take_each_event_once_is_rejected(
+def test_settings_that_break_exactly_once_training_are_rejected(
     changes: dict[str, Any], reported: str
 ) -> None:
     settings = {"source": PRESENT, "stages": {"history": PAST}, "event_time": TIMED, **changes}
@@ -250,7 +250,7 @@ def test_what_could_not_take_each_event_once_is_rejected(
         configure(parse_job(job_text(label={"column": "click"}, **settings)))
 
 
-def test_on_a_cluster_the_boundary_is_named() -> None:
+def test_cluster_job_requires_an_explicit_history_boundary() -> None:
     text = job_text(
         source=PRESENT, stages={"history": PAST}, event_time=TIMED, label={"column": "click"}
     )
@@ -258,7 +258,7 @@ def test_on_a_cluster_the_boundary_is_named() -> None:
         configure(parse_job(text), spread=ProcessCounts(), store="kept")
 
 
-def test_what_history_teaches_is_as_old_as_its_events(tmp_path: Path) -> None:
+def test_model_age_follows_event_time_during_the_history_stage(tmp_path: Path) -> None:
     plan, now_us = resolve(load_job(write(tmp_path))), (FIRST_S + 10_000) * 1_000_000
     assert isinstance(plan.source, StagedSource)
     read_us = {}
@@ -275,7 +275,7 @@ def test_what_history_teaches_is_as_old_as_its_events(tmp_path: Path) -> None:
     assert ShardVersion.of(gone_over).sealed_us == now_us
 
 
-def test_names_say_stage_and_boundary() -> None:
+def test_partition_names_encode_stage_and_boundary() -> None:
     name = staged_name("history", 17, "days/monday.csv@0123456789ab")
     assert stage_of(name) == ("history", 17, "days/monday.csv@0123456789ab")
     assert title_of(name) == "history/days/monday.csv"
@@ -285,7 +285,7 @@ def test_names_say_stage_and_boundary() -> None:
     assert stage_at({name: 4, staged_name("live", 17, "clicks/0"): 0}) == "live"
 
 
-def test_progress_is_told_in_words() -> None:
+def test_history_progress_is_human_readable() -> None:
     assert (
         str(HistoryProgress(0.634, 200.0)) == "catching up with history: 63 %, live in about 4 min"
     )
@@ -294,7 +294,7 @@ def test_progress_is_told_in_words() -> None:
 
 
 @pytest.mark.system
-def test_the_example_of_the_page_runs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_documented_example_runs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     page = (ROOT / "docs" / "guides" / "retraining.md").read_text(encoding="utf-8")
     found = re.search(r"```yaml\n(job: clicks-.*?)```", page, re.DOTALL)
     assert found is not None

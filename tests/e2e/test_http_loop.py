@@ -66,7 +66,7 @@ def loop(tmp_path_factory):
 
 
 @pytest.mark.parametrize("language", PROGRAMS)
-def test_the_programs_of_the_page_get_predictions_and_send_feedback(loop, language: str) -> None:
+def test_documented_programs_get_predictions_and_send_feedback(loop, language: str) -> None:
     web, events = loop
     command, needed = PROGRAMS[language]
     if shutil.which(needed) is None:
@@ -101,7 +101,7 @@ def test_the_programs_of_the_page_get_predictions_and_send_feedback(loop, langua
         b'\xef\xbb\xbf{"n": 1}\r\n{"n": 2}',
     ],
 )
-def test_records_come_as_an_array_or_line_by_line(loop, body: bytes) -> None:
+def test_records_are_accepted_as_a_json_array_or_json_lines(loop, body: bytes) -> None:
     web, events = loop
     stream = f"of-{len(body)}"
     response = web.ask(f"/v1/events/{stream}", body).body
@@ -113,7 +113,7 @@ def test_records_come_as_an_array_or_line_by_line(loop, body: bytes) -> None:
     assert all(record["event_ts_us"] > 0 for record in found)
 
 
-def test_what_a_producer_sends_again_is_there_once(loop) -> None:
+def test_resent_records_are_stored_once(loop) -> None:
     web, events = loop
     path = "/v1/events/orders?producer=shop&sequence="
     answers = [web.ask(f"{path}{n}", {"n": n}).body["is_repeated"] for n in (1, 1, 2)]
@@ -139,7 +139,7 @@ def test_what_a_producer_sends_again_is_there_once(loop) -> None:
         ("/v1/feedback", {"request_id": "r", "item": 1, "label": 1}, "unknown field `label`"),
     ],
 )
-def test_wrong_events_are_told_why(loop, path: str, body, reported: str) -> None:
+def test_invalid_events_are_rejected_with_a_reason(loop, path: str, body, reported: str) -> None:
     status, _, message = loop[0].ask(path, body).error
     assert status == 400
     assert reported in message
@@ -186,7 +186,7 @@ def test_only_reported_items_become_examples(tmp_path: Path, caplog) -> None:
     ) == [("grpc", 0, first, 1.0), ("grpc", 1, other, None), ("http", 3, "desk", None)]
 
 
-def test_no_web_page_trains_a_job_without_tokens(loop) -> None:
+def test_web_pages_cannot_send_training_data_to_a_job_without_tokens(loop) -> None:
     paths = [path for path, verbs in loop[0].document["paths"].items() if "post" in verbs]
     assert len(paths) >= 6
     for path in paths:
@@ -194,7 +194,7 @@ def test_no_web_page_trains_a_job_without_tokens(loop) -> None:
         assert response.error[:2] == (403, "PERMISSION_DENIED"), path
 
 
-def test_a_feedback_token_can_do_nothing_else(tmp_path: Path) -> None:
+def test_feedback_token_allows_only_feedback(tmp_path: Path) -> None:
     for name in ("page", "job"):
         (tmp_path / name).write_text(f"token-of-{name}")
     tokens = [{"file": "page", "feedback_only": True}, {"file": "job"}]
@@ -233,7 +233,7 @@ def test_a_feedback_token_can_do_nothing_else(tmp_path: Path) -> None:
     assert len(records_of(tmp_path / "events" / "impressions")) == 1
 
 
-def test_the_port_lets_nobody_in_whom_the_events_service_keeps_out() -> None:
+def test_http_port_enforces_the_access_rules_of_the_events_service() -> None:
     guarded = EventsServiceSection(tokens=(TokenSource("events-token"),))
     plain, mutual = Tls(b"cert", b"key"), Tls(b"cert", b"key", b"clients")
     assert "events.tokens" in _why_barred(EventsServiceSection(), "0.0.0.0", None)  # noqa: S104
@@ -264,7 +264,7 @@ def test_each_service_has_its_own_tokens_also_with_several_processes(tmp_path: P
         assert reported == [401, 200, 429]
 
 
-def test_the_best_of_all_items_are_those_of_grpc(tmp_path: Path) -> None:
+def test_http_recommendations_match_grpc(tmp_path: Path) -> None:
     serve = {"listen": "127.0.0.1:0", "http": "127.0.0.1:0", "recommend": {"item": "item"}}
     plan = resolve(load_job(shop_job(tmp_path, serve=serve)))
     with serving(plan) as run, Client(run.addresses, timeout_s=DEADLINE_S) as client:

@@ -94,7 +94,7 @@ def test_the_example_shows_metrics_within_impressions(tmp_path: Path) -> None:
     assert sum(window["impressions"] for window in found["windows"]) == len(PAGES)
 
 
-def test_separated_texts_and_columns_of_lists_are_the_same_log(
+def test_delimited_strings_and_list_columns_are_equivalent(
     tmp_path: Path, expected: dict[str, Any]
 ) -> None:
     texts = [{**page, **{name: "|".join(page[name]) for name in LISTS}} for page in PAGES]
@@ -109,7 +109,7 @@ def test_separated_texts_and_columns_of_lists_are_the_same_log(
         assert found["windows"] == expected["windows"]
 
 
-def test_a_flat_log_has_impressions_by_a_column(tmp_path: Path) -> None:
+def test_flat_log_is_grouped_into_impressions_by_a_column(tmp_path: Path) -> None:
     flat = [
         {
             "at": page["at"],
@@ -149,7 +149,7 @@ def test_a_flat_log_has_impressions_by_a_column(tmp_path: Path) -> None:
         assert found[name] == pytest.approx(alone[name], abs=0.03)
 
 
-def test_a_job_that_is_cut_off_counts_every_impression_once(tmp_path: Path) -> None:
+def test_interrupted_job_counts_every_impression_once(tmp_path: Path) -> None:
     source = {"format": "jsonl", "path": str(LOG)}
     file = job(tmp_path, source)
     store = str(tmp_path / "store")
@@ -171,7 +171,7 @@ def test_a_job_that_is_cut_off_counts_every_impression_once(tmp_path: Path) -> N
         ({"explode": {**EXPLODE, "position": "section"}}, "would be created twice"),
     ],
 )
-def test_a_job_that_cannot_be_meant_is_rejected(
+def test_invalid_impression_settings_are_rejected(
     tmp_path: Path, changes: dict[str, Any], words: str
 ) -> None:
     file = job(tmp_path, {"format": "jsonl", "path": str(LOG)}, **changes)

@@ -24,7 +24,7 @@ def objects(text: str) -> list[dict[str, Any]]:
 
 
 @pytest.mark.system
-def test_the_progress_of_a_run_has_all_its_metrics(tmp_path: Path) -> None:
+def test_progress_log_includes_all_metrics(tmp_path: Path) -> None:
     job = write_job(tmp_path, store={"url": "store"})
     result = CliRunner(env={"TRILITH_LOG": "json"}).invoke(app, ["train", str(job)])
     assert result.exit_code == 0, result.output
@@ -34,7 +34,7 @@ def test_the_progress_of_a_run_has_all_its_metrics(tmp_path: Path) -> None:
     assert (progress["state"], progress["examples"], progress["store"]) == ("finished", 2_000, "ok")
 
 
-def test_a_record_is_one_line_whatever_it_says() -> None:
+def test_log_record_is_always_one_line() -> None:
     stream = io.StringIO()
     handler = logging.StreamHandler(stream)
     handler.setFormatter(JsonFormatter())

@@ -48,7 +48,7 @@ def clicks(count: int) -> list[dict[str, Any]]:
 
 @pytest.mark.system
 @pytest.mark.parametrize("model", ["logistic", "fm"])
-def test_the_same_records_from_anywhere_give_the_same_model(
+def test_same_records_from_any_source_give_the_same_model(
     tmp_path: Path, servers: str, model: str
 ) -> None:
     lines = [json.dumps(record).encode() for record in clicks(5_000)]
@@ -111,7 +111,7 @@ def test_small_arrow_messages_make_few_batches(
 
 
 @pytest.mark.system
-def test_a_later_run_goes_on_where_the_topic_was_left(tmp_path: Path, servers: str) -> None:
+def test_later_run_resumes_at_the_saved_topic_offset(tmp_path: Path, servers: str) -> None:
     make_topic(servers, "later", 2)
     lines = [json.dumps(record).encode() for record in clicks(300)]
     produce(servers, "later", lines[:100])
@@ -146,9 +146,7 @@ def test_a_later_run_goes_on_where_the_topic_was_left(tmp_path: Path, servers: s
         ({"servers": "nowhere:1"}, r"source\.topic"),
     ],
 )
-def test_a_source_that_cannot_work_is_rejected(
-    tmp_path: Path, source: dict[str, Any], message: str
-) -> None:
+def test_invalid_source_is_rejected(tmp_path: Path, source: dict[str, Any], message: str) -> None:
     text = job_text(source={"format": "kafka", **source}, label=LABEL)
     with pytest.raises(JobFileError, match=message):
         resolve(parse_job(text, file="job.yaml", folder=tmp_path))
@@ -163,7 +161,7 @@ def test_a_column_that_no_message_has_is_rejected(tmp_path: Path, servers: str) 
         resolve(parse_job(job_text(source=source, label=LABEL), file="job.yaml", folder=tmp_path))
 
 
-def test_replay_asks_for_a_source_that_can_be_read_twice() -> None:
+def test_replay_requires_a_rereadable_source() -> None:
     source = {"format": "kafka", "servers": "127.0.0.1:1", "topic": "clicks"}
     job = job_text(source=source, event_time=TIMED, label=LABEL, train={"replay": 0.1})
     with pytest.raises(JobFileError, match=r"train\.replay.*train on a log.*or leave replay out"):

@@ -122,7 +122,7 @@ def test_random_labels_have_an_auc_of_one_half(tmp_path, delay):
     assert run.progress.auc == pytest.approx(0.5, abs=0.025)
 
 
-def test_a_short_delay_hides_little_and_a_long_one_hides_what_changes(tmp_path):
+def test_short_delay_barely_hurts_and_a_long_delay_hides_drift(tmp_path):
     log = clicks(6_000)
     phases = (log["item_id"].to_numpy() % 2 + np.arange(len(log)) // 1_000) % 2
     log = log.set_column(4, "click", pa.array(phases))
@@ -135,7 +135,7 @@ def test_a_short_delay_hides_little_and_a_long_one_hides_what_changes(tmp_path):
 
 
 @pytest.mark.parametrize("shards", [1, *more([2])])
-def test_a_resumed_replay_ends_as_an_undisturbed_one(tmp_path, shards):
+def test_resumed_replay_matches_an_uninterrupted_replay(tmp_path, shards):
     sections = {**WITH_STATE, "train": {"shards": shards}}
     whole = Replay(plan_of(tmp_path, clicks(), **sections))
     sections["store"] = {"url": "kept"}
@@ -223,7 +223,7 @@ def test_served_values_stay_until_no_checkpoint_needs_them(tmp_path, monkeypatch
     assert [file.name for file in folder.of(name).iterdir()] == ["ends"]
 
 
-def test_waiting_on_disk_changes_nothing_and_is_cleaned_up(tmp_path, monkeypatch):
+def test_spilling_to_disk_changes_nothing_and_is_cleaned_up(tmp_path, monkeypatch):
     log = clicks(20_000, 20_000)
     expected = Replay(plan_of(tmp_path, log))
     monkeypatch.setattr(delayed, "MEMORY_BYTES", 0)
@@ -237,7 +237,7 @@ def test_waiting_on_disk_changes_nothing_and_is_cleaned_up(tmp_path, monkeypatch
     assert not files.parent.exists()
 
 
-def test_several_workers_never_see_a_label_of_the_future(tmp_path):
+def test_several_workers_never_see_future_labels(tmp_path):
     """Each file is one period, and its labels arrive during the next file."""
     log = clicks(4_000)
     # Events of the same two-second time bucket are not ordered among workers.
@@ -282,7 +282,7 @@ def test_bad_records_and_duplicates_are_counted_once(tmp_path):
     assert 10 in both.offsets
 
 
-def test_validate_says_that_only_positives_have_a_label_time(tmp_path):
+def test_validate_warns_if_only_positives_have_a_label_time(tmp_path):
     log = clicks(400)
     known = pa.array(log["known"].to_numpy(), mask=log["click"].to_numpy() == 0)
     plan_of(tmp_path, log.set_column(3, "known", known))
@@ -311,7 +311,7 @@ def test_a_burst_of_labels_is_shuffled_but_slates_stay_together(tmp_path):
     assert abs(np.corrcoef(slates[:, 0], np.arange(len(slates)))[0, 1]) < 0.25
 
 
-def test_lists_several_labels_and_sampled_negatives(tmp_path):
+def test_replay_supports_lists_several_labels_and_sampled_negatives(tmp_path):
     log, rng = clicks(600), np.random.default_rng(1)
     lists = {"item_id": rng.integers(9, size=(600, 3)), "click": rng.integers(2, size=(600, 3))}
     listed = pa.table(

@@ -45,7 +45,7 @@ def job(folder: Path, **changes: Any) -> Path:
 
 
 @pytest.mark.system
-def test_counts_are_learned_reported_scored_and_explained(tmp_path: Path) -> None:
+def test_count_labels_are_trained_reported_scored_and_explained(tmp_path: Path) -> None:
     file, out = job(tmp_path), tmp_path / "figures.json"
     report = tmp_path / "report.html"
     result = run("train", file, "--json", out, "--report", report)
@@ -93,7 +93,7 @@ def test_counts_are_learned_reported_scored_and_explained(tmp_path: Path) -> Non
         ),
     ],
 )
-def test_settings_that_exclude_one_another_are_rejected(
+def test_mutually_exclusive_settings_are_rejected(
     tmp_path: Path, changes: dict[str, Any], message: str
 ) -> None:
     with pytest.raises(JobFileError, match=re.escape(message)):
@@ -126,7 +126,7 @@ def shop(folder: Path, **changes: Any) -> Path:
 
 
 @pytest.mark.system
-def test_two_labels_are_learned_and_answered_together(tmp_path: Path) -> None:
+def test_two_labels_are_trained_and_served_together(tmp_path: Path) -> None:
     file, out = shop(tmp_path), tmp_path / "figures.json"
     result = run("train", file, "--json", out, "--report", tmp_path / "report.html")
     assert result.exit_code == 0, result.output
@@ -185,7 +185,7 @@ def test_two_labels_are_learned_and_answered_together(tmp_path: Path) -> None:
         ),
     ],
 )
-def test_what_several_labels_cannot_have_is_rejected(
+def test_settings_unsupported_with_several_labels_are_rejected(
     tmp_path: Path, changes: dict[str, Any], message: str
 ) -> None:
     with pytest.raises(JobFileError, match=re.escape(message)):

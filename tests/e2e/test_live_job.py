@@ -56,7 +56,7 @@ def run_until(job: Path, steps: dict[int, Callable[[], None]], last: int) -> Run
 
 
 @pytest.mark.system
-def test_appended_lines_and_new_files_are_learned_and_a_later_run_goes_on(tmp_path: Path) -> None:
+def test_appended_lines_and_new_files_are_trained_on_and_a_rerun_resumes(tmp_path: Path) -> None:
     log = tmp_path / "events" / "a.jsonl"
     log.parent.mkdir()
     append(log, 0, 100)
@@ -87,7 +87,7 @@ def test_appended_lines_and_new_files_are_learned_and_a_later_run_goes_on(tmp_pa
         ({}, r"train\.passes: .*no end"),
     ],
 )
-def test_what_asks_for_an_end_is_rejected(
+def test_settings_that_need_a_finite_stream_are_rejected(
     tmp_path: Path, sections: dict[str, str], message: str
 ) -> None:
     append(tmp_path / "a.jsonl", 0, 10)

@@ -89,7 +89,7 @@ def test_a_model_learns_the_same_through_the_events_service(tmp_path: Path) -> N
     assert found == learned(file)
 
 
-def test_a_column_that_no_record_has_is_rejected_at_its_key(tmp_path: Path) -> None:
+def test_column_missing_from_all_records_is_rejected_with_its_key(tmp_path: Path) -> None:
     with writer(tmp_path / "clicks") as log:
         log.append(
             pa.record_batch({"user_id": ["a"], "item": ["b"], "event_ts_us": [1], "click": [1]})
@@ -99,7 +99,7 @@ def test_a_column_that_no_record_has_is_rejected_at_its_key(tmp_path: Path) -> N
         resolve(parse_job(text, file="job.yaml", folder=tmp_path))
 
 
-def test_a_closed_loop_starts_again_though_nobody_has_sent_a_feature(tmp_path: Path) -> None:
+def test_closed_loop_restarts_even_if_a_feature_was_never_sent(tmp_path: Path) -> None:
     loop = {
         "source": {"format": "log", "path": "events/examples"},
         "events": {"path": "events"},
@@ -118,7 +118,7 @@ def test_a_closed_loop_starts_again_though_nobody_has_sent_a_feature(tmp_path: P
         opened("clack")
 
 
-def test_a_log_that_is_not_there_is_an_error_where_it_is_not_followed(tmp_path: Path) -> None:
+def test_missing_log_is_an_error_unless_it_is_followed(tmp_path: Path) -> None:
     text = job_text(source={"format": "log", "path": "clicks"}, label=LABEL)
     job = parse_job(text, file="job.yaml", folder=tmp_path)
     with pytest.raises(SourceError, match="holds no log"):
@@ -126,7 +126,7 @@ def test_a_log_that_is_not_there_is_an_error_where_it_is_not_followed(tmp_path: 
     assert getattr(resolve(job, follow=True).source, "is_live", False)
 
 
-def test_a_log_that_is_followed_is_read_once(tmp_path: Path) -> None:
+def test_followed_log_rejects_multiple_passes(tmp_path: Path) -> None:
     text = job_text(source={"format": "log", "path": "clicks"}, label=LABEL, train={"passes": 2})
     job = parse_job(text, file="job.yaml", folder=tmp_path)
     with pytest.raises(JobFileError, match=r"train\.passes: .*source\.follow: false"):
@@ -134,7 +134,7 @@ def test_a_log_that_is_followed_is_read_once(tmp_path: Path) -> None:
 
 
 @pytest.mark.system
-def test_who_trains_on_a_log_is_told_that_it_may_go_on(tmp_path: Path) -> None:
+def test_training_on_a_log_suggests_the_follow_setting(tmp_path: Path) -> None:
     with writer(tmp_path / "clicks") as log:
         log.append(pa.RecordBatch.from_pydict({"user_id": [1, 2], "click": [1, 0]}))
     user = [{"name": "user", "kind": "categorical", "column": "user_id"}]
@@ -159,7 +159,7 @@ def test_a_log_has_no_url(tmp_path: Path) -> None:
 
 
 @pytest.mark.system
-def test_a_log_keeps_what_the_oldest_checkpoint_would_read_again(tmp_path: Path) -> None:
+def test_log_retains_the_records_needed_by_the_oldest_checkpoint(tmp_path: Path) -> None:
     source = SyntheticClicks(ClickStreamSpec(4_000, seed=3))
     with writer(tmp_path / "clicks") as log:
         for chunk in source.read(source.partitions()[0], 0):

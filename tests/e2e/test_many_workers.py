@@ -112,7 +112,7 @@ def test_statistics_and_histories_are_fresh_and_never_from_the_future(paging, sh
 
 
 @pytest.mark.system
-def test_workers_join_as_the_model_ages_and_train_on_each_example_once(monkeypatch):
+def test_workers_ramp_up_and_train_on_each_example_once(monkeypatch):
     monkeypatch.setattr(parallelism, "_MOST_BATCHES", 4)
     monkeypatch.setattr(parallelism, "MAX_DRIFT_S", 3_600.0)
     monkeypatch.setattr(local_fleet, "available_cpus", lambda: 2)
@@ -186,7 +186,7 @@ def test_all_workers_train_on_the_logged_statistics(tmp_path, layout):
 
 
 @pytest.mark.system
-def test_a_hung_worker_stalls_nobody_and_reads_nothing_from_its_future():
+def test_hung_worker_blocks_no_others_and_reads_no_future_statistics():
     stream, seconds = shared_user([300, 300, 300], "impression")
     plan = stream.plan(64, workers=3, shards=2, max_wait="1s")
     inputs, others_ended, hung = Inputs(plan), threading.Event(), []
@@ -251,7 +251,7 @@ def test_workers_without_statistics_stay_close_in_event_time():
 
 
 @pytest.mark.system
-def test_max_drift_lets_a_worker_finish_while_another_stands_still():
+def test_max_drift_lets_a_worker_finish_while_another_is_stalled():
     other_ended, waited = threading.Event(), []
 
     def on_batch(records, batch, predictions):

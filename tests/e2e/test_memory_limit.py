@@ -99,7 +99,7 @@ def test_validate_rejects_replicas_that_cannot_hold_the_model(tmp_path, keys, ex
 
 
 @pytest.mark.parametrize(("shards", "expected"), [(1, "room for 7.2 GiB"), (4, "accepted")])
-def test_a_replica_needs_room_to_reload_one_shard(tmp_path, shards, expected):
+def test_replica_needs_spare_memory_to_reload_one_shard(tmp_path, shards, expected):
     cluster = {"shards": shards, "resources": {"replica": {"memory": "16GiB"}}}
     train = {"memory": f"{12 // shards}GiB"}
     file = write_job(tmp_path, model={"kind": "fm", "dim": 8}, cluster=cluster, train=train)
@@ -108,7 +108,7 @@ def test_a_replica_needs_room_to_reload_one_shard(tmp_path, shards, expected):
 
 @pytest.mark.parametrize("on_full", ["refuse", "evict"])
 @pytest.mark.parametrize("how", ["batch", "kalman", "copy", "ftrl", "single"])
-def test_every_way_of_training_keeps_the_limit(how, on_full):
+def test_every_training_mode_respects_the_memory_limit(how, on_full):
     train = {"memory": 4_000, "on_full": on_full, "shards": 1 + (how == "copy")}
     if how != "single":
         train |= {"batch_size": 10, "grain": "batch" if how == "batch" else "example"}
@@ -147,7 +147,7 @@ def test_a_full_recommender_keeps_recommending(on_full):
 
 
 @pytest.mark.parametrize("is_single", [False, True])
-def test_the_default_model_keeps_the_pair_counts_of_the_ids_that_it_keeps(is_single):
+def test_default_model_keeps_the_pair_counts_of_retained_ids(is_single):
     def visits(first):
         item = np.arange(first, first + 10_000) % 10 + first
         click = np.random.default_rng(first).random(10_000) < np.where(item % 2, 0.8, 0.1)

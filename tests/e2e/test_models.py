@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 pytestmark = pytest.mark.system
 
 
-def test_a_candidate_takes_over_and_gives_back_while_users_ask(tmp_path: Path) -> None:
+def test_challenger_is_promoted_and_demoted_under_traffic(tmp_path: Path) -> None:
     candidate = learned(tmp_path, "candidate", model={"kind": "fm", "dim": 4})
     champion = source_of(tmp_path, "champion")
     with serving(plan_of(champion, tmp_path)) as run, visited(run.addresses) as answers:
@@ -54,7 +54,7 @@ def test_a_candidate_takes_over_and_gives_back_while_users_ask(tmp_path: Path) -
         assert [model.name for model in run.target.models()] == ["champion"]
 
 
-def test_what_cannot_be_served_is_rejected_with_what_to_do(tmp_path: Path) -> None:
+def test_unservable_model_is_rejected_with_a_suggested_fix(tmp_path: Path) -> None:
     segment = {"name": "segment", "kind": "categorical", "column": "user_segment"}
     wider = learned(tmp_path, "wider", features=[segment])
     with serving(plan_of(source_of(tmp_path, "champion"), tmp_path)) as run:

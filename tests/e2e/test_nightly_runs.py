@@ -49,9 +49,7 @@ def train(folder: Path, *options: str, **settings: Any) -> tuple[int, int]:
 
 @pytest.mark.system
 @pytest.mark.parametrize("passes", [1, 2])
-def test_late_rows_that_are_appended_between_runs_are_learned_once(
-    tmp_path: Path, passes: int
-) -> None:
+def test_late_rows_appended_between_runs_are_trained_on_once(tmp_path: Path, passes: int) -> None:
     log = tmp_path / "orders.csv"
     log.write_text("at,order,clicked\n" + lines(range(300)))
     settings = {"train": {"passes": passes, "batch_size": 16}}

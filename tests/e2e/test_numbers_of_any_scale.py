@@ -60,7 +60,7 @@ def auc(clicks: pa.Table, folder: Path, number: F64 | None, **scale: Any) -> flo
     return found
 
 
-def test_a_price_helps_in_euros_in_cents_and_with_absurd_ones_among_them(
+def test_price_feature_helps_at_any_scale_and_with_outliers(
     clicks: pa.Table, tmp_path: Path
 ) -> None:
     price = clicks["item_price"].to_numpy().astype(np.float64)

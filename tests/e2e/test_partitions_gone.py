@@ -55,13 +55,13 @@ def checkpoint(*positions: Positions) -> Manifest:
     )
 
 
-def test_a_checkpoint_tells_of_which_partitions_shards_have_different_parts() -> None:
+def test_checkpoint_identifies_partitions_with_uneven_shard_offsets() -> None:
     even = {"a": 5, "b": 7}
     assert uneven_partitions(checkpoint(even, even)) == frozenset()
     assert uneven_partitions(checkpoint({**even, "c#1": 2}, {**even, "b": 6})) == {"b", "c"}
 
 
-def test_what_some_shard_lacks_of_a_file_that_is_gone_is_counted_as_lost(logs: Path) -> None:
+def test_deleted_file_records_missing_from_a_shard_are_counted_as_lost(logs: Path) -> None:
     first, second = plan_for(logs).source.partitions()
     (logs / "1.csv").unlink()
     states = [{first: 30, second: 10}, {first: 12, second: 10}]

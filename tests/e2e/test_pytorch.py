@@ -40,7 +40,7 @@ SERVE = {"listen": "127.0.0.1:0", "sync_interval": "50ms"}
 ASKED = {"user_id": 1}, [{"item_id": item} for item in range(9)]
 
 
-def test_gradients_are_central_differences(tmp_path) -> None:
+def test_gradients_match_central_differences(tmp_path) -> None:
     plan = resolve(load_job(shop_job(tmp_path, model=TORCH)))
     model, layout, rng = (
         plan.make_model().core,
@@ -63,7 +63,7 @@ def test_gradients_are_central_differences(tmp_path) -> None:
 
 
 @pytest.mark.system
-def test_a_module_beside_the_job_learns_as_the_same_model_built_in(tmp_path) -> None:
+def test_custom_module_trains_like_the_equivalent_built_in_model(tmp_path) -> None:
     shutil.copy(RANKERS, tmp_path)
     alike = {
         "features": [USER, {**ITEM, "ttl": "1000s"}, PRICE],
@@ -82,7 +82,7 @@ def test_a_module_beside_the_job_learns_as_the_same_model_built_in(tmp_path) -> 
 
 
 @pytest.mark.system
-def test_a_run_that_goes_on_with_other_shards_ends_as_one_that_never_stopped(tmp_path) -> None:
+def test_run_resumed_with_other_shards_matches_an_uninterrupted_run(tmp_path) -> None:
     def dense_after(store, *runs):
         for count, shards in runs:
             job = shop_job(
@@ -104,9 +104,7 @@ def test_a_run_that_goes_on_with_other_shards_ends_as_one_that_never_stopped(tmp
 
 
 @pytest.mark.system
-def test_onnx_runtime_answers_as_pytorch_in_a_server_and_after_an_export(
-    tmp_path, monkeypatch
-) -> None:
+def test_onnx_runtime_matches_pytorch_in_a_server_and_after_export(tmp_path, monkeypatch) -> None:
     labels = [{"column": "click"}, {"column": "spent", "loss": "poisson"}]
     # The floor would flatten this weak model's predictions, and hide differences.
     keys = {"label": None, "labels": labels, "train": {"batch_size": 50, "floor": False}}
@@ -123,9 +121,7 @@ def test_onnx_runtime_answers_as_pytorch_in_a_server_and_after_an_export(
 
 
 @pytest.mark.more
-def test_pytorch_answers_for_a_module_that_cannot_be_exported_and_the_log_says_so(
-    tmp_path, caplog
-) -> None:
+def test_unexportable_module_is_served_by_pytorch_and_this_is_logged(tmp_path, caplog) -> None:
     job = shop_job(tmp_path, model={**DOES, "arguments": {"what": "branch"}})
     train(job)
     assert 0 < stored(job).predictor(SystemClock()).warm_up_model().probabilities[0] < 1
@@ -133,7 +129,7 @@ def test_pytorch_answers_for_a_module_that_cannot_be_exported_and_the_log_says_s
 
 
 @pytest.mark.system
-def test_a_rollback_brings_back_the_answers_of_then(tmp_path) -> None:
+def test_rollback_restores_the_earlier_predictions(tmp_path) -> None:
     source = source_of(
         tmp_path, "own", model=TORCH, source={"format": "synthetic", "records": 10**8}
     )
@@ -159,7 +155,7 @@ def test_a_rollback_brings_back_the_answers_of_then(tmp_path) -> None:
 
 
 @pytest.mark.system
-def test_a_module_that_the_servers_name_is_promoted_without_a_failed_request(tmp_path) -> None:
+def test_allowlisted_module_is_promoted_without_a_failed_request(tmp_path) -> None:
     candidate = learned(tmp_path, "next", model=TORCH)
     own = plan_of(
         source_of(tmp_path, "own", serve={**SERVE, "modules": [TORCH["module"]]}), tmp_path
@@ -171,7 +167,7 @@ def test_a_module_that_the_servers_name_is_promoted_without_a_failed_request(tmp
         until(lambda: answers["next"], "it answers")
 
 
-def test_a_candidate_brings_no_code_to_running_servers(tmp_path) -> None:
+def test_challenger_cannot_load_new_code_into_running_servers(tmp_path) -> None:
     theirs = tmp_path / "theirs"
     theirs.mkdir()
     (theirs / "brought.py").write_text(f"open({str(theirs / 'ran')!r}, 'w').close()")
@@ -204,6 +200,6 @@ def test_a_candidate_brings_no_code_to_running_servers(tmp_path) -> None:
         ),
     ],
 )
-def test_what_is_wrong_with_a_module_is_told_before_anything_starts(tmp_path, model, says) -> None:
+def test_module_errors_are_reported_before_startup(tmp_path, model, says) -> None:
     with pytest.raises(JobFileError, match=says):
         resolve(load_job(shop_job(tmp_path, records(1), model=DOES | model)))

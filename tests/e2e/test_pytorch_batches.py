@@ -55,7 +55,7 @@ def test_the_export_of_a_sequence_model_agrees_with_the_server(tmp_path, how) ->
         ({"how": "always_dropped"}, "different logits for the same batch"),
     ],
 )
-def test_a_module_that_cannot_work_is_rejected_with_the_remedy(tmp_path, arguments, says) -> None:
+def test_invalid_module_is_rejected_with_a_suggested_fix(tmp_path, arguments, says) -> None:
     with pytest.raises(JobFileError, match=says):
         resolve(load_job(module_job(tmp_path, records(1), "Sequence", arguments)))
 
@@ -66,9 +66,7 @@ def test_a_module_that_fails_on_an_unknown_id_is_reported(tmp_path, caplog) -> N
 
 
 @pytest.mark.system
-def test_a_module_with_its_own_batch_statistics_is_reported_and_survives_one_example(
-    tmp_path, caplog
-) -> None:
+def test_module_with_own_batch_statistics_warns_and_handles_one_example(tmp_path, caplog) -> None:
     progress = train(module_job(tmp_path, records(51), "Sequence", {"how": "own_average"}))[1]
     assert (progress.examples, dict(progress.quarantined)) == (51, {})
     assert "Sequence updates average from each batch" in caplog.text
@@ -76,9 +74,7 @@ def test_a_module_with_its_own_batch_statistics_is_reported_and_survives_one_exa
 
 @pytest.mark.system
 @pytest.mark.parametrize("slate", [5, 64])
-def test_a_batch_norm_keeps_the_variance_between_users_if_each_batch_is_one_slate(
-    tmp_path, slate
-) -> None:
+def test_batch_norm_keeps_variance_between_users_with_one_slate_per_batch(tmp_path, slate) -> None:
     shown = [{**record, "age": at // slate % 2 * 4} for at, record in enumerate(records(1_280))]
     features = [USER, {"name": "age", "kind": "numeric", "scale": 1}]
     job = module_job(tmp_path, shown, "Normalized", features=features, train={"batch_size": slate})

@@ -124,7 +124,7 @@ def status_of(cluster: Cluster, store: Path) -> str:
     and PASSED.read_text().strip() == tried(),
     reason="nothing that it tries has changed since it passed",
 )
-def test_a_cluster_comes_up_trains_and_goes_down(begin: Callable[..., Cluster]) -> None:
+def test_cluster_starts_trains_and_shuts_down(begin: Callable[..., Cluster]) -> None:
     cluster = begin("127.0.0.1")
     head = cluster.machines[0]
     store = cluster.folder / "store"
@@ -165,7 +165,7 @@ def test_a_cluster_comes_up_trains_and_goes_down(begin: Callable[..., Cluster]) 
 
 
 @pytest.mark.parametrize("name", ["config.yaml", "config.local.yaml"])
-def test_the_configs_are_what_ray_reads(name: str) -> None:
+def test_cluster_configs_are_valid_for_ray(name: str) -> None:
     from ray.autoscaler._private.util import prepare_config, validate_config
 
     config = yaml.safe_load((ROOT / "cluster" / name).read_text())

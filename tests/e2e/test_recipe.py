@@ -98,7 +98,7 @@ def test_a_store_keeps_its_model_when_the_job_becomes_a_closed_loop(tmp_path):
     assert description_in(tmp_path / "store") == offline
 
 
-def test_a_new_slate_column_changes_training_but_not_the_scores_of_a_checkpoint(tmp_path):
+def test_new_slate_column_changes_training_but_not_checkpoint_scores(tmp_path):
     def scores(job, name):
         result = run("score", job, tmp_path / "log.jsonl", "--out", tmp_path / name)
         assert result.exit_code == 0, result.output

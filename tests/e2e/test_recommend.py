@@ -100,7 +100,7 @@ def ordered(items, prediction):
     ],
     ids=["logistic", "fm on three shards", "fm, calibrated", "deepfm with statistics", "dcn"],
 )
-def test_the_best_are_those_that_predict_puts_first(tmp_path, changes, shortlist) -> None:
+def test_recommendations_match_the_top_predictions(tmp_path, changes, shortlist) -> None:
     predictor, _, recommend = kept(shop_job(tmp_path, serve=SERVE, **changes), shortlist=shortlist)
     for user in (0, 1, 5, "nobody"):
         everything = predictor.predict(
@@ -110,9 +110,7 @@ def test_the_best_are_those_that_predict_puts_first(tmp_path, changes, shortlist
 
 
 @pytest.mark.parametrize("exact_up_to", [None, 1])
-def test_a_catalog_that_is_behind_returns_nothing_that_expired_or_changed(
-    tmp_path, exact_up_to
-) -> None:
+def test_stale_catalog_returns_no_expired_or_changed_items(tmp_path, exact_up_to) -> None:
     """Items of long ago are still in histories, which keep their rows alive."""
     settings = {
         "features": [USER, {**ITEM, "ttl": "400s"}, BRAND, BEFORE],
@@ -172,7 +170,9 @@ def shop(tmp_path_factory):
         ({"brand": "none"}, lambda _: False),
     ],
 )
-def test_filters_histories_and_exclusions_leave_the_best_of_the_rest(shop, where, passes) -> None:
+def test_filters_histories_and_exclusions_return_the_best_remaining_items(
+    shop, where, passes
+) -> None:
     client, _ = shop
     had = [record["item"] for record in records() if record["user"] == 3 and record["click"]][-4:]
     everything = client.predict({"user": 3}, [{"item": item} for item in ALL])
@@ -203,12 +203,12 @@ def test_filters_histories_and_exclusions_leave_the_best_of_the_rest(shop, where
         ({"where": {"price": "cheap"}}, "'cheap' in its filter is not a number"),
     ],
 )
-def test_a_wrong_request_is_told_what_to_change(shop, requested, says) -> None:
+def test_invalid_request_error_suggests_a_fix(shop, requested, says) -> None:
     with pytest.raises(RequestRefusedError, match=says):
         shop[0].recommend(**({"context": {}} | requested))
 
 
-def test_the_requests_of_a_load_test_have_vectors_that_the_model_takes(shop) -> None:
+def test_load_test_requests_have_vectors_that_the_model_accepts(shop) -> None:
     with PredictClient(shop[1], timeout_s=60.0) as client:
         requests = SyntheticRequests().requests(
             client.get_model().features, np.random.default_rng(1)
@@ -216,7 +216,7 @@ def test_the_requests_of_a_load_test_have_vectors_that_the_model_takes(shop) -> 
         assert len(client.send(next(requests)).probabilities) == 100
 
 
-def test_the_command_prints_what_the_client_gets(shop) -> None:
+def test_command_output_matches_the_client_response(shop) -> None:
     client, address = shop
     command = [
         "recommend",
@@ -247,7 +247,7 @@ def test_the_command_prints_what_the_client_gets(shop) -> None:
 
 
 @pytest.mark.parametrize("processes", [1, *more([2])])
-def test_new_items_come_and_what_was_recommended_is_learned_from(tmp_path, processes) -> None:
+def test_new_items_are_recommended_and_feedback_updates_the_results(tmp_path, processes) -> None:
     serve = {**LOOP["serve"], "recommend": {"item": "item"}, "processes": processes}
     with (
         looping(tmp_path, features=REMEMBERED, serve=serve) as (run, _),

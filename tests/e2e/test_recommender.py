@@ -98,7 +98,7 @@ def wait_until_served(client, events):
     [{}, {"serve": {**SERVE, "processes": 2}, "tables": {"default": {"served_as": "int8"}}}],
     ids=["defaults", "two processes, quantized"],
 )
-def test_a_served_job_recommends_what_follows_and_not_what_the_user_had(tmp_path, changes):
+def test_served_job_recommends_next_items_and_excludes_seen_ones(tmp_path, changes):
     events = then(walks(), [(1_000 + n, BESTSELLER) for n in range(150)])
     events = then(events, [(COLLECTOR, item) for item in RING[:30]] + [(5_000, RING[40])])
     plan = plan_of(tmp_path, events, **changes)
@@ -162,7 +162,7 @@ def test_idle_users_and_items_expire_from_every_table(tmp_path):
     assert rows[NEIGHBORS] <= 2
 
 
-def test_restarts_compaction_and_ps_admin_keep_every_bit(tmp_path, monkeypatch):
+def test_restarts_compaction_and_ps_admin_preserve_state_exactly(tmp_path, monkeypatch):
     def admin(*arguments, store="store"):
         result = CliRunner().invoke(ps_admin, [*arguments, "-t", store, "--json"])
         assert result.exit_code == 0, result.output
@@ -226,6 +226,6 @@ def test_several_workers_count_each_event_and_each_pair(tmp_path):
     ],
     ids=["by item", "one worker", "by user", "by time"],
 )
-def test_workers_that_share_users_are_warned(tmp_path, workers, file_of, warns):
+def test_workers_that_share_users_cause_a_warning(tmp_path, workers, file_of, warns):
     plan = plan_of(tmp_path, walks(), file_of, train={"workers": workers})
     assert any("share users" in note for note in plan.data_notes(plan.source)) == warns

@@ -82,7 +82,7 @@ def test_stages_take_each_event_from_one_source(tmp_path):
     assert after(model, 5) == ("6", "after 5")
 
 
-def test_an_item_is_recommended_once_it_is_admitted_and_names_cannot_be_dropped(tmp_path):
+def test_admitted_item_is_recommended_and_names_cannot_be_dropped(tmp_path):
     write(tmp_path, [*WALKS, ("a", 77), ("b", 77), ("c", 77), ("d", 88)])
     features = [
         USER | {"keep_names": True},
@@ -138,7 +138,7 @@ def test_adding_an_attribute_and_a_guest_keeps_the_ranker_and_the_scores(tmp_pat
     ("key", "value", "table"),
     [("neighbors", 16, "@neighbors"), ("history", 9, "@users")],
 )
-def test_a_change_of_the_state_names_its_key_and_works_after_a_reset(tmp_path, key, value, table):
+def test_state_change_error_names_its_key_and_a_reset_resolves_it(tmp_path, key, value, table):
     write(tmp_path, WALKS[:90])
     trained(tmp_path)
     write(tmp_path, WALKS)

@@ -149,7 +149,7 @@ def test_the_same_records_as_json_avro_and_protobuf_give_the_same_model(
     assert found[0] == found[1] == found[2]
 
 
-def test_validate_counts_what_cannot_be_decoded(
+def test_validate_counts_undecodable_messages(
     tmp_path: Path, brokers: MockCluster, registry: FakeRegistry
 ) -> None:
     write = registry.avro(PLAIN)
@@ -167,7 +167,7 @@ def test_validate_counts_what_cannot_be_decoded(
 
 
 @pytest.mark.parametrize("by", ["password", "token", *more(["oauth"])])
-def test_who_logs_in_is_let_in_and_no_secret_is_told(
+def test_registry_login_succeeds_without_leaking_secrets(
     tmp_path: Path,
     brokers: MockCluster,
     registry: FakeRegistry,
@@ -205,7 +205,7 @@ def test_who_logs_in_is_let_in_and_no_secret_is_told(
     assert basic not in shown
 
 
-def test_both_sides_of_tls_are_checked(tmp_path: Path, brokers: MockCluster) -> None:
+def test_tls_verifies_both_client_and_server(tmp_path: Path, brokers: MockCluster) -> None:
     authority = Authority(tmp_path)
     context = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH, cafile=authority.cert)
     context.load_cert_chain(*authority.sign("registry"))
@@ -259,7 +259,7 @@ URL = "http://127.0.0.1:1"
     ],
 )
 @pytest.mark.parametrize("place", ["source", "join"])
-def test_a_registry_that_cannot_work_is_rejected_before_anybody_is_asked(
+def test_invalid_registry_settings_are_rejected_before_any_request(
     keys: dict[str, Any], reported: str, place: str
 ) -> None:
     own = {"servers": "127.0.0.1:1", "payload": "protobuf", **keys}
@@ -272,7 +272,7 @@ def test_a_registry_that_cannot_work_is_rejected_before_anybody_is_asked(
     assert SECRET not in str(rejected.value)
 
 
-def test_actions_of_avro_are_joined_with_what_trilith_has_shown(
+def test_avro_actions_are_joined_with_served_impressions(
     tmp_path: Path, brokers: MockCluster, registry: FakeRegistry
 ) -> None:
     for topic in ("impressions", "actions", "examples"):

@@ -87,7 +87,7 @@ def window_auc(run: LocalRun, begin: int, end: int) -> float:
 
 
 @pytest.mark.system
-def test_poison_is_rolled_back_and_the_metric_recovers(tmp_path: Path) -> None:
+def test_poisoned_data_is_rolled_back_and_the_metric_recovers(tmp_path: Path) -> None:
     source = Poisoned(end=POISONED[1])
     job = Job(
         "fm", shards=2, replicas=2, source=source, store=tmp_path / "store", admin=True,

@@ -50,7 +50,7 @@ CALLS: dict[str, Callable[..., object]] = {"serve": predict, "events": append, "
 
 
 @pytest.mark.system
-def test_a_token_opens_one_service_and_no_secret_gets_out(tmp_path: Path) -> None:
+def test_token_grants_access_to_one_service_and_no_secret_leaks(tmp_path: Path) -> None:
     job = GuardedJob(tmp_path)
     at = {service: f"127.0.0.1:{free_port()}" for service in SERVICES}
     sections = {service: job.section(service, at[service]) for service in SERVICES}

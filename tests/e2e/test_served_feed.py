@@ -147,7 +147,7 @@ def test_the_unedited_job_learns_from_clicks_and_resumes(tmp_path):
         until(lambda: late["items"][-1] not in site.everything("bob"), "the late click counts")
 
 
-def test_feedback_with_the_value_0_is_no_click(tmp_path, caplog):
+def test_feedback_with_value_0_is_not_a_click(tmp_path, caplog):
     job = init_from_items(tmp_path, "--window", "2m")
     with served(job) as (site, page):
         site.wait_for_items(len(ITEMS))
@@ -189,7 +189,7 @@ def test_a_client_of_the_released_recommender_keeps_working(tmp_path):
         until(lambda: "99" not in site.everything(5), "the click counts")
 
 
-def test_pages_reports_random_slates_and_the_status_page(tmp_path):
+def test_feed_supports_paging_reports_random_slates_and_the_status_page(tmp_path):
     job = init_from_items(tmp_path, "--window", "2m")
     with served(job, {("serve", "replicas"): 2, ("serve", "random_share"): 0.3}) as (*sites, page):
         for site in sites:

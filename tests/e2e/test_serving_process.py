@@ -74,7 +74,7 @@ def family_of(process):
     return [child.pid for child in psutil.Process(process.pid).children(recursive=True)]
 
 
-def test_the_child_has_priority_and_ends_with_the_job_however_that_ends(start, tmp_path) -> None:
+def test_child_process_has_priority_and_always_exits_with_the_job(start, tmp_path) -> None:
     listen, metrics = (f"127.0.0.1:{free_port()}" for _ in range(2))
     job = write_job(tmp_path, serve={"listen": listen, "metrics": metrics})
     for number in (signal.SIGKILL, signal.SIGTERM):  # the second job needs the ports of the first

@@ -97,7 +97,7 @@ def trainers_probabilities(run: LocalRun, plan: Plan, columns: pa.RecordBatch, n
 
 
 @pytest.mark.parametrize("name", JOBS)
-def test_replicas_answer_what_the_trainer_would(name: str) -> None:
+def test_replica_predictions_match_the_trainer(name: str) -> None:
     """At several moments of a run, for what was learned, what has expired and what is new."""
     plan, clock = plan_of(JOBS[name]), ManualClock(1)
     compared = 0
@@ -129,7 +129,7 @@ def test_replicas_answer_what_the_trainer_would(name: str) -> None:
     assert (progress.rows_expired > 0) == (JOBS[name].ttl_s is not None)
 
 
-def test_parts_answer_while_shards_are_changed_replaced_and_rolled_back(tmp_path: Path) -> None:
+def test_parts_keep_serving_during_resharding_failover_and_rollback(tmp_path: Path) -> None:
     """No request fails meanwhile, and in the end the answers are the trainer's."""
     job = Job("fm", shards=2, store=tmp_path / "store", replicas=2, parts=2)
     plan, now_us = plan_of(job), 1_700_000_000_000_000
@@ -171,7 +171,7 @@ def test_parts_answer_while_shards_are_changed_replaced_and_rolled_back(tmp_path
     assert len(found.version.shards) == 3
 
 
-def test_two_replicas_answer_over_grpc_while_training_goes_on() -> None:
+def test_two_replicas_serve_over_grpc_during_training() -> None:
     plan = plan_of(Job("fm", shards=2, records=None, replicas=2))
     stop, learned = threading.Event(), threading.Event()
     batches = 0
@@ -228,7 +228,7 @@ def test_two_replicas_answer_over_grpc_while_training_goes_on() -> None:
         assert run.progress().examples >= 20 * 256
 
 
-def test_after_the_run_it_goes_on_answering_until_it_is_stopped() -> None:
+def test_serving_continues_after_training_until_stopped() -> None:
     plan = plan_of(Job(records=2_000))
     stop = threading.Event()
     with LocalRun(plan, clock=SystemClock(), serve=True) as run:

@@ -40,7 +40,7 @@ def test_slates_without_an_item_feature_keep_all_statistics(tmp_path):
     assert names(plan) == (*names(plain), "view count size")
 
 
-def test_other_data_does_not_change_the_slates_of_a_store_but_the_key_does(tmp_path):
+def test_stored_slate_setting_changes_only_by_its_key_and_not_by_new_data(tmp_path):
     plain, slates = (plan_of(tmp_path, pages, **BY_PAGE) for pages in (SINGLES, TRIPLES))
     assert names(plain) != names(slates)
     for first, pages, key, other in (
@@ -62,7 +62,7 @@ def test_invalid_slates_are_rejected(tmp_path, slates, message):
         plan_of(tmp_path, TRIPLES, slates=slates)
 
 
-def test_a_loop_ranks_its_slates_and_warns_if_most_have_one_candidate(tmp_path, caplog):
+def test_closed_loop_ranks_slates_and_warns_if_most_have_one_candidate(tmp_path, caplog):
     def is_ranked():
         response = loop.predict({"user": 1}, [{"item": "i1"}, {"item": "i2"}], timeout_s=60.0)
         loop.feedback(response, "i1")

@@ -108,7 +108,7 @@ def test_restarts_and_resharding_change_no_weight(model, slice_from, tmp_path) -
     ],
     ids=["stays sliced", "grows above the threshold", "shrinks below the threshold"],
 )
-def test_a_first_layer_follows_changed_features(
+def test_first_layer_adapts_to_changed_features(
     before, after, threshold, slice_from, tmp_path
 ) -> None:
     found = []
@@ -127,7 +127,7 @@ def test_a_first_layer_follows_changed_features(
     assert found[0] == found[1]
 
 
-def test_a_warm_start_takes_slices_over_under_another_optimizer(slice_from, tmp_path) -> None:
+def test_warm_start_copies_slices_with_a_different_optimizer(slice_from, tmp_path) -> None:
     for store, size in (("whole", NEVER), ("sliced", 16)):
         slice_from(size)
         train(job_of(tmp_path, f"first-{store}", 100, 2))
@@ -138,7 +138,7 @@ def test_a_warm_start_takes_slices_over_under_another_optimizer(slice_from, tmp_
 
 
 @pytest.mark.parametrize("release", ["5e68cc3", "499ec90"])
-def test_a_released_store_is_scored_and_sliced_when_training_resumes(
+def test_store_of_an_earlier_release_is_scored_and_sliced_on_resume(
     release, slice_from, tmp_path
 ) -> None:
     whole, sliced = tmp_path / "whole", tmp_path / "sliced"
@@ -185,7 +185,7 @@ def test_exports_and_inspection_show_whole_variables(slice_from, tmp_path) -> No
 
 
 @pytest.mark.parametrize("shards", [1, 2])
-def test_a_running_job_reshards_and_rolls_back_to_sliced_and_unsliced_checkpoints(
+def test_running_job_reshards_and_rolls_back_with_and_without_slices(
     shards, slice_from, tmp_path
 ) -> None:
     job = write_job(

@@ -29,7 +29,7 @@ def shape_of(plan):
     return layout.counted / len(layout.fields), STACKING in describe(plan.shards).dense
 
 
-def test_auto_gives_every_statistic_to_layers_with_stacking_or_a_numeric_label():
+def test_auto_feeds_layers_all_statistics_with_stacking_or_a_numeric_label():
     assert shape_of(plan_of()) == (15, True)
     assert shape_of(plan_of(model={"kind": "fm"})) == (3, True)
     assert shape_of(plan_of(label={"column": "click", "loss": "squared"})) == (15, False)
@@ -85,7 +85,7 @@ def test_onnx_runtime_applies_the_stumps_as_predict_does(tmp_path, model):
     check_export(shop_job(tmp_path, records(3_000), features=FEATURES, model=model, **settings))
 
 
-def test_a_resumed_job_reaches_the_same_model_and_survives_other_statistics(tmp_path):
+def test_resumed_job_gives_the_same_model_and_survives_changed_statistics(tmp_path):
     shown, keys = records(3_000), {"features": [USER, ITEM], "model": DEEP, "statistics": "auto"}
     (whole := tmp_path / "whole").mkdir()
     train(shop_job(tmp_path, shown[:1_500], **keys))

@@ -192,7 +192,7 @@ def test_both_stages_run_over_a_base_model_that_has_them_too(tmp_path, shards):
     check_inference(job, stored(job).predictor(SystemClock()))
 
 
-def test_a_stacked_module_keeps_the_inputs_that_it_has_in_an_unstacked_store(tmp_path):
+def test_stacked_module_keeps_its_inputs_from_an_unstacked_store(tmp_path):
     shutil.copy(ROOT / "examples" / "rankers.py", tmp_path)
     shutil.copytree(tmp_path, tmp_path / "whole")
     keys = {"model": {"kind": "torch", "module": "rankers:DeepFm", "dim": 2}, "statistics": "auto"}

@@ -75,7 +75,7 @@ def trained(folder: Path, text: str) -> dict[str, Any]:
 @pytest.mark.parametrize(
     "statistics", ["statistics: auto\n", "statistics: {of: [user, article]}\n"]
 )
-def test_statistics_tell_what_ids_do_not(tmp_path: Path, statistics: str) -> None:
+def test_statistics_add_signal_beyond_ids(tmp_path: Path, statistics: str) -> None:
     write_log(tmp_path)
     with_them = trained(tmp_path, NEWS.replace("statistics: auto\n", statistics))
     without = trained(tmp_path, NEWS.replace("statistics: auto\n", ""))
@@ -87,7 +87,7 @@ def test_statistics_tell_what_ids_do_not(tmp_path: Path, statistics: str) -> Non
 
 
 @pytest.mark.parametrize("statistics", [SHOP, RATINGS], ids=["shop", "ratings"])
-def test_the_other_jobs_of_the_page_learn(tmp_path: Path, statistics: str) -> None:
+def test_other_documented_jobs_train(tmp_path: Path, statistics: str) -> None:
     write_log(tmp_path)
     named = re.sub(r"\b(item|film)\b", "article", statistics)
     job = NEWS.replace("statistics: auto\n", named)
@@ -97,7 +97,7 @@ def test_the_other_jobs_of_the_page_learn(tmp_path: Path, statistics: str) -> No
     assert metrics["quarantined"] == 0
 
 
-def test_the_direct_way_of_a_request_gives_the_same(tmp_path: Path) -> None:
+def test_direct_request_path_matches_the_general_path(tmp_path: Path) -> None:
     write_log(tmp_path)
     (tmp_path / "job.yaml").write_text(NEWS)
     with Job(tmp_path / "job.yaml").serve() as loop:
@@ -122,7 +122,7 @@ def test_the_direct_way_of_a_request_gives_the_same(tmp_path: Path) -> None:
             assert len(set(directly.probabilities.tolist())) > 1
 
 
-def test_a_job_goes_on_with_its_counts(tmp_path: Path) -> None:
+def test_resumed_job_keeps_its_counts(tmp_path: Path) -> None:
     """In two runs it learns what it learns in one."""
     write_log(tmp_path)
     whole = trained(tmp_path, NEWS + f"store: {{url: {tmp_path / 'whole'}}}\n")
@@ -150,7 +150,7 @@ def said(*arguments: object) -> str:
     return result.stdout
 
 
-def test_an_operator_reads_what_was_counted_of_an_id(site: Path) -> None:
+def test_operator_can_inspect_the_statistics_of_an_id(site: Path) -> None:
     result = admin("inspect", "fid", "article:7", "-t", site / "store", "--json")
     assert result.exit_code == 0, result.output
     [row] = json.loads(result.stdout)["rows"]
@@ -164,7 +164,7 @@ def test_an_operator_reads_what_was_counted_of_an_id(site: Path) -> None:
     assert "statistics from the stream" in shown
 
 
-def test_an_explanation_has_a_line_for_all_that_was_counted_of_an_id(site: Path) -> None:
+def test_explanation_has_one_line_for_all_statistics_of_an_id(site: Path) -> None:
     example = "user=3,article=7,section=1"
     found = json.loads(said("explain", site / "job.yaml", "-c", example, "--json"))
     parts = {entry["feature"]: entry["contribution"] for entry in found["contributions"]}
@@ -187,7 +187,7 @@ def test_an_export_has_a_file_of_statistics(site: Path, tmp_path: Path) -> None:
     assert all(row["first_seen"] <= row["last_views"] for row in articles.values())
 
 
-def test_settings_with_and_without_are_compared(site: Path, tmp_path: Path) -> None:
+def test_compare_evaluates_settings_with_and_without_statistics(site: Path, tmp_path: Path) -> None:
     out = tmp_path / "compared.json"
     vary = ["--vary", "statistics=auto,null", "--json", out, "--no-report", "--plain"]
     said("compare", site / "job.yaml", *vary, "--max-examples", 2_000, "--processes", 1)
@@ -195,7 +195,7 @@ def test_settings_with_and_without_are_compared(site: Path, tmp_path: Path) -> N
     assert {first["setting"], second["setting"]} == {"statistics=auto", "statistics=null"}
 
 
-def test_a_model_that_begins_with_another_counts_from_nothing(site: Path) -> None:
+def test_warm_started_model_counts_from_zero(site: Path) -> None:
     """The one that it begins with has seen each article for hours."""
     job = NEWS.replace("job: news", "job: next").replace("train: {", "train: {max_examples: 50, ")
     trained(site, job + "store: {url: next}\ninit_from: {store: store}\n")
@@ -205,7 +205,7 @@ def test_a_model_that_begins_with_another_counts_from_nothing(site: Path) -> Non
     assert row["counted"] is None or "first seen 9 h" not in row["counted"]
 
 
-def test_validate_says_what_statistics_are_for(tmp_path: Path) -> None:
+def test_validate_gives_advice_on_statistics(tmp_path: Path) -> None:
     write_log(tmp_path)
     job = tmp_path / "job.yaml"
     job.write_text(NEWS.replace("statistics: auto\n", ""))

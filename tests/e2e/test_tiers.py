@@ -50,7 +50,7 @@ def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 @pytest.mark.parametrize("grain", ["batch", "example"])
-def test_what_is_served_is_what_training_predicted(folder: Path, grain: str) -> None:
+def test_served_predictions_match_training_predictions(folder: Path, grain: str) -> None:
     """Bit for bit; by example, of the first of a batch, and to the rounding of a kernel that adds up in another order."""
     train = {"batch_size": 256, "grain": grain}
     plan = over_base(folder, train=train, tables=FTRL, store={"url": f"live-{grain}"})
@@ -78,7 +78,7 @@ def test_what_is_served_is_what_training_predicted(folder: Path, grain: str) -> 
         np.testing.assert_allclose(sigmoid(logits)[0], predicted[0], rtol=0, atol=1e-6)
 
 
-def test_a_new_base_comes_in_while_users_ask(tmp_path: Path) -> None:
+def test_new_base_model_is_loaded_under_traffic(tmp_path: Path) -> None:
     write_weekly(tmp_path)
     first, clicks = learn_base(tmp_path, 512), tmp_path / "clicks.jsonl"
     written = 0
@@ -111,7 +111,7 @@ def test_a_new_base_comes_in_while_users_ask(tmp_path: Path) -> None:
         until(lambda: answers["live"] > before)
 
 
-def test_models_of_a_server_over_one_base_share_it(folder: Path) -> None:
+def test_served_models_share_a_common_base_model(folder: Path) -> None:
     """Also where one of them is added while it runs; its base's job file is read there."""
     candidate = over_base(folder, job="candidate", store={"url": "candidate"})
     source = ModelSource("", (folder / "live.yaml").read_text(), "live.yaml", str(folder))
@@ -154,14 +154,14 @@ def test_models_of_a_server_over_one_base_share_it(folder: Path) -> None:
         ({"label": {"column": "click", "loss": "poisson"}}, "with the same loss"),
     ],
 )
-def test_a_base_that_is_missing_or_does_not_fit_is_rejected(
+def test_missing_or_incompatible_base_model_is_rejected(
     folder: Path, changes: dict[str, Any], match: str
 ) -> None:
     with pytest.raises(JobFileError, match=match):
         over_base(folder, **changes)
 
 
-def test_a_snapshot_of_a_job_that_has_learned_nothing_is_no_base(folder: Path) -> None:
+def test_snapshot_of_an_untrained_job_cannot_be_a_base_model(folder: Path) -> None:
     weekly = configure(load_job(folder / WEEKLY))
     found = base_models.StoredBases(weekly, weekly.store_url, SystemClock(), 1.0)
     [snapshot] = found.snapshots()
@@ -170,7 +170,7 @@ def test_a_snapshot_of_a_job_that_has_learned_nothing_is_no_base(folder: Path) -
     assert "was created before job" in found._invalid_record(replace(snapshot, manifest=empty))
 
 
-def test_features_of_the_job_keep_the_slots_of_its_base(folder: Path) -> None:
+def test_job_features_keep_the_slots_of_the_base_model(folder: Path) -> None:
     item = {"name": "item", "kind": "categorical", "column": "item_id"}
     user = {"name": "user", "kind": "categorical", "column": "user_id"}
     new = {"name": "device", "kind": "categorical"}

@@ -57,7 +57,7 @@ def trained(job):
 
 @pytest.mark.parametrize("workers", [1, 2])
 @pytest.mark.parametrize("keys", [RECOMMENDER, CROSSED], ids=["recommender", "logistic"])
-def test_a_personal_model_beats_popularity_and_events_count_once(tmp_path, keys, workers):
+def test_personalized_model_beats_popularity_and_events_count_once(tmp_path, keys, workers):
     train = {"train": {"batch_size": 60, "workers": workers}}
     found, _ = trained(job_of(tmp_path, keys | train, files=workers))
     assert found.hit_rate > 0.8
@@ -68,7 +68,7 @@ def test_a_personal_model_beats_popularity_and_events_count_once(tmp_path, keys,
     assert least < found.events / EVENTS < most
 
 
-def test_a_feature_of_the_clicked_item_does_not_reveal_it(tmp_path, monkeypatch):
+def test_features_of_the_clicked_item_do_not_leak_the_target(tmp_path, monkeypatch):
     monkeypatch.setattr(retrieval_sampler, "_SHARE", 2)
     # A model that crosses the shelf with the item knows the answer, unless requests leave the shelf out.
     features = [USER, ITEM, SHELF, {"name": "pair", "kind": "cross", "of": ["shelf", "item"]}]
@@ -78,7 +78,7 @@ def test_a_feature_of_the_clicked_item_does_not_reveal_it(tmp_path, monkeypatch)
     assert found.hit_rate == pytest.approx(1 / 6, abs=0.08)
 
 
-def test_withdrawn_items_are_misses(tmp_path):
+def test_withdrawn_items_count_as_misses(tmp_path):
     # The top 100 has every available item. Even items get the shelf 0, which withdraws them.
     shelf = {"name": "shelf", "kind": "numeric", "attribute_of": "item"}
     keys = CROSSED | {
@@ -104,7 +104,7 @@ def test_sampling_is_reproducible_and_does_not_change_the_model(tmp_path, monkey
     assert trained(job)[1] == digest
 
 
-def test_a_recommender_shows_only_top_k_metrics_and_keeps_them_when_it_resumes(tmp_path):
+def test_recommender_shows_only_top_k_metrics_and_keeps_them_on_resume(tmp_path):
     job = job_of(tmp_path, RECOMMENDER | {"store": {"url": "store"}}, updates=25)
     out, page, runs = tmp_path / "out.json", tmp_path / "report.html", []
     for _ in range(2):

@@ -35,7 +35,7 @@ def state_of(model: ServedModel) -> str:
 
 
 @pytest.mark.system
-def test_the_death_of_the_job_behind_the_model_that_answers_is_told(
+def test_trainer_death_of_the_served_model_is_reported(
     tmp_path: Path, start: type[Process]
 ) -> None:
     candidate = source_of(tmp_path, "candidate")

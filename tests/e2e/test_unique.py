@@ -53,7 +53,7 @@ EXPLODED = {
     [{}, {"model": {"kind": "counting"}, "train": {"passes": 2, "shards": 2}}, EXPLODED],
     ids=["by example", "in two passes", "several examples of a record"],
 )
-def test_events_that_come_again_teach_nothing(tmp_path: Path, changes: dict[str, Any]) -> None:
+def test_duplicate_events_are_not_trained_on(tmp_path: Path, changes: dict[str, Any]) -> None:
     found = []
     for again in (False, True):
         folder = tmp_path / str(again)
@@ -67,7 +67,7 @@ def test_events_that_come_again_teach_nothing(tmp_path: Path, changes: dict[str,
 
 
 @pytest.mark.system
-def test_a_run_that_is_stopped_and_goes_on_knows_what_it_has_learned(tmp_path: Path) -> None:
+def test_resumed_run_still_detects_duplicates(tmp_path: Path) -> None:
     """With a window that ends within the log, so that what is forgotten when is part of it."""
     write_log(tmp_path, again=True)
     source = {"format": "jsonl", "path": "log", "unique": {"column": "messageId", "within": "30m"}}
@@ -81,7 +81,7 @@ def test_a_run_that_is_stopped_and_goes_on_knows_what_it_has_learned(tmp_path: P
 
 
 @pytest.mark.system
-def test_a_store_goes_on_with_the_setting_and_without(tmp_path: Path) -> None:
+def test_store_resumes_with_deduplication_on_or_off(tmp_path: Path) -> None:
     write_log(tmp_path, again=True)
     plain = {"format": "jsonl", "path": "log"}
     counts = []
@@ -92,7 +92,7 @@ def test_a_store_goes_on_with_the_setting_and_without(tmp_path: Path) -> None:
 
 
 @pytest.mark.system
-def test_people_are_told_how_many_came_again(tmp_path: Path) -> None:
+def test_duplicate_count_is_reported(tmp_path: Path) -> None:
     write_log(tmp_path, again=True)
     result = run("train", job(tmp_path), "--json", tmp_path / "found.json")
     assert result.exit_code == 0, result.output
@@ -138,7 +138,7 @@ def test_people_are_told_how_many_came_again(tmp_path: Path) -> None:
         ),
     ],
 )
-def test_what_cannot_be_is_rejected(changes: dict[str, Any], said: str) -> None:
+def test_invalid_unique_settings_are_rejected(changes: dict[str, Any], said: str) -> None:
     text = job_text(label={"column": "y"}, **changes)
     with pytest.raises(JobFileError) as caught:
         configure(parse_job(text, file="bad.yaml"))
@@ -154,7 +154,7 @@ def test_what_cannot_be_is_rejected(changes: dict[str, Any], said: str) -> None:
         ([0, 1, 1, 2, 3, 2], {"source": {"format": "jsonl", "path": "log", "unique": "at"}}, 0),
     ],
 )
-def test_an_event_that_the_first_records_hold_twice_is_told_with_the_setting(
+def test_duplicates_in_the_first_records_suggest_the_unique_setting(
     tmp_path: Path, ids: list[int], changes: dict[str, Any], repeated: int
 ) -> None:
     (tmp_path / "log").mkdir()
@@ -175,7 +175,7 @@ def test_an_event_that_the_first_records_hold_twice_is_told_with_the_setting(
         assert notes[0].endswith("set source.unique: messageId")
 
 
-def test_impressions_that_share_an_id_are_not_taken_for_one_event(tmp_path: Path) -> None:
+def test_impressions_that_share_an_id_are_not_deduplicated(tmp_path: Path) -> None:
     (tmp_path / "log").mkdir()
     rows = [
         {"event_id": n // 2, "at": FIRST_S, "user": n, "items": [], "clicked": 0} for n in range(8)

@@ -34,7 +34,7 @@ def verdict_of(plan):
     ],
     ids=["stateful", "workers", "resumed", "delayed"],
 )
-def test_a_second_export_of_a_log_is_reported(tmp_path, sections):
+def test_duplicate_export_of_a_log_is_reported(tmp_path, sections):
     log, sections = clicks(600), LABEL | sections
     assert "UNRELIABLE" not in verdict_of(plan_of(tmp_path, log, **sections))
     pq.write_table(log, tmp_path / "second.parquet", compression="none")

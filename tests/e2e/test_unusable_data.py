@@ -44,7 +44,7 @@ def stars(tmp_path: Path) -> list[str]:
     return [f"{1_700_000_000 + i},u{i % 7},{1 + i % 5}" for i in range(500)]
 
 
-def test_a_wrong_label_ends_with_a_code_of_its_own_and_is_learned_whole_once_fixed(
+def test_wrong_label_has_its_own_exit_code_and_trains_fully_once_fixed(
     tmp_path: Path, stars: list[str]
 ) -> None:
     result = run("train", job_on(tmp_path, stars), "--plain")
@@ -60,7 +60,7 @@ def test_a_wrong_label_ends_with_a_code_of_its_own_and_is_learned_whole_once_fix
     assert "500 examples" in result.output
 
 
-def test_a_stream_without_a_record_has_ended(tmp_path: Path) -> None:
+def test_empty_stream_counts_as_finished(tmp_path: Path) -> None:
     result = run("train", job_on(tmp_path, []), "--plain")
     assert result.exit_code == 0
     assert "holds no records" in result.output
@@ -68,9 +68,7 @@ def test_a_stream_without_a_record_has_ended(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("header", ["TS,USER,STARS", "ts, user, stars", "Ts,User,Stars"])
-def test_a_header_that_is_spelled_another_way_is_that_of_the_job(
-    tmp_path: Path, header: str
-) -> None:
+def test_differently_spelled_header_matches_the_job_columns(tmp_path: Path, header: str) -> None:
     job = job_on(tmp_path, [])
     (tmp_path / "log.csv").write_text(f"{header}\n1,u,1\n")
     result = run("train", job, "--plain")
@@ -92,7 +90,7 @@ def test_decimal_commas_are_rejected_with_the_setting_that_reads_them(tmp_path: 
     assert "1,000.5" in result.output or "1000.5" in result.output, result.output
 
 
-def test_keep_going_and_a_higher_limit_learn_from_what_there_is(
+def test_keep_going_and_a_higher_limit_train_on_the_usable_records(
     tmp_path: Path, stars: list[str]
 ) -> None:
     job = job_on(tmp_path, stars)
@@ -101,7 +99,7 @@ def test_keep_going_and_a_higher_limit_learn_from_what_there_is(
     assert run("train", job, "--plain").exit_code == 0
 
 
-def test_a_new_model_is_not_served_where_too_much_is_unusable(
+def test_new_model_is_not_served_if_too_many_records_are_unusable(
     tmp_path: Path, stars: list[str]
 ) -> None:
     result = run("serve", job_on(tmp_path, stars), "--plain")

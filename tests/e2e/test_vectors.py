@@ -51,7 +51,7 @@ def spark(values, indices=None, size=2):
         [spark([-4, 3], [1, 0]), None, spark([0], [1])],
     ],
 )
-def test_a_vector_is_the_same_however_it_is_written(values) -> None:
+def test_vector_is_parsed_the_same_in_every_format(values) -> None:
     found = extracted(Vector("v", "v", 2), values)
     assert not found.rejections
     np.testing.assert_allclose(found.dense, [[0.6, -0.8], [0, 0], [0, 0]], rtol=1e-6)
@@ -60,7 +60,7 @@ def test_a_vector_is_the_same_however_it_is_written(values) -> None:
 @pytest.mark.parametrize(
     "bad", ["1", "1,2,3", "1,,2", "1,", "1 x", "1 nan", "1 inf", "1 1e30", "0,5;0,5"]
 )
-def test_what_is_no_vector_costs_its_record_alone(bad) -> None:
+def test_invalid_vector_rejects_only_its_record(bad) -> None:
     found = extracted(Vector("v", "v", 2, unit_length=False), ["1 2", bad, "3 4"])
     assert [*found.rejections] == [1]
     assert found.dense.tolist() == [[1, 2], [0, 0], [3, 4]]
@@ -84,7 +84,7 @@ def test_a_matrix_or_a_sparse_vector_of_another_size_is_rejected(good, bad) -> N
 
 @pytest.mark.system
 @pytest.mark.parametrize(("batch_size", "shards"), [(7, 1), (100, 3)])
-def test_examples_and_requests_have_the_vector_last_said_of_their_item(
+def test_examples_and_requests_get_the_latest_vector_of_their_item(
     tmp_path, batch_size, shards
 ) -> None:
     rng, shown, known, expected, seen = np.random.default_rng(1), records(300, 20), {}, [], []
@@ -110,7 +110,7 @@ def test_examples_and_requests_have_the_vector_last_said_of_their_item(
 
 
 @pytest.mark.system
-def test_a_page_has_a_vector_for_each_item_and_one_for_all(tmp_path) -> None:
+def test_slate_supports_per_item_and_shared_vectors(tmp_path) -> None:
     page = {
         "ts": 1_700_000_000,
         "item": [1, 2],
@@ -127,7 +127,7 @@ def test_a_page_has_a_vector_for_each_item_and_one_for_all(tmp_path) -> None:
 
 
 @pytest.mark.system
-def test_an_item_that_nobody_has_seen_is_no_stranger(tmp_path) -> None:
+def test_vectors_improve_predictions_for_unseen_items(tmp_path) -> None:
     shown = records(3_000, items=10**6)
     without, with_vectors = (
         train(
@@ -190,7 +190,7 @@ def test_each_text_is_encoded_once(tmp_path, monkeypatch) -> None:
     assert encoded[1:] == ["red lamp", "lamp"]
 
 
-def test_what_is_wrong_with_texts_or_their_encoder_is_told(encoder, tmp_path) -> None:
+def test_text_and_encoder_errors_are_reported(encoder, tmp_path) -> None:
     with pytest.raises(FeatureError, match="outputs 3 dimensions; set size: 3"):
         extracted(EncodedText("v", "v", encoder), ["red"])
     with pytest.raises(FeatureError, match="300 texts that this server has not encoded yet"):

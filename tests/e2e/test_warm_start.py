@@ -73,7 +73,7 @@ def learned(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return folder
 
 
-def test_the_same_job_takes_everything_over_but_the_place_in_the_stream(
+def test_same_job_copies_everything_except_the_stream_position(
     learned: Path, tmp_path: Path
 ) -> None:
     said = begun(tmp_path / "new", learned)
@@ -91,7 +91,7 @@ def test_the_same_job_takes_everything_over_but_the_place_in_the_stream(
     assert (new.positions, new.event_ts_us, new.owners) == ({}, 0, {})
 
 
-def test_it_learns_the_whole_stream_and_then_goes_on_from_its_own_checkpoint(
+def test_warm_start_reads_the_whole_stream_then_resumes_its_own_checkpoint(
     learned: Path, tmp_path: Path
 ) -> None:
     plan = plan_of(tmp_path / "new", init_from={"store": str(learned)}, train={"shards": 2})
@@ -102,7 +102,7 @@ def test_it_learns_the_whole_stream_and_then_goes_on_from_its_own_checkpoint(
     assert examples == [2_000, 2_000]
 
 
-def test_another_optimizer_keeps_the_weights_and_begins_its_own_state(
+def test_different_optimizer_keeps_the_weights_and_resets_its_state(
     learned: Path, tmp_path: Path
 ) -> None:
     ftrl = {"kind": "ftrl", "alpha": 0.1, "beta": 1.0}
@@ -114,7 +114,7 @@ def test_another_optimizer_keeps_the_weights_and_begins_its_own_state(
     assert not after.state[:, 5:].any()
 
 
-def test_features_that_changed_or_went_are_named_and_the_others_go_over(
+def test_changed_or_removed_features_are_reported_and_the_rest_are_copied(
     learned: Path, tmp_path: Path
 ) -> None:
     by_comma, kept = {**TAGS, "separator": ","}, {**USER, "ttl": "1h"}
@@ -130,7 +130,7 @@ def test_features_that_changed_or_went_are_named_and_the_others_go_over(
     np.testing.assert_array_equal(before.weights[users], after.weights)
 
 
-def test_other_dimensions_begin_afresh(learned: Path, tmp_path: Path) -> None:
+def test_changed_dimensions_are_reinitialized(learned: Path, tmp_path: Path) -> None:
     said = begun(tmp_path / "new", learned, model={**DEEP, "dim": 6})
     assert "reset: default: a row has 7 weights in the job, 5 in the store" in said
     rows, header = held_in(tmp_path / "new")
@@ -139,7 +139,7 @@ def test_other_dimensions_begin_afresh(learned: Path, tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("kind", sorted(OPTIMIZERS))
-def test_begun_state_is_that_of_a_new_row(kind: str) -> None:
+def test_initial_optimizer_state_matches_that_of_a_new_row(kind: str) -> None:
     optimizer = OPTIMIZERS[kind]()
     store = DenseStore([DenseSpec("one", (5,), optimizer, init_scale=0.3)], seed=3)
     begun_with = store.export()["one"]
@@ -147,7 +147,7 @@ def test_begun_state_is_that_of_a_new_row(kind: str) -> None:
     np.testing.assert_allclose(state, [begun_with.state] * 2, rtol=1e-6)
 
 
-def test_what_cannot_be_begun_with_is_rejected(learned: Path, tmp_path: Path) -> None:
+def test_invalid_warm_start_source_is_rejected(learned: Path, tmp_path: Path) -> None:
     with pytest.raises(JobFileError, match=r"init_from.*add store"):
         resolve(parse_job(job_text(init_from={"store": str(learned)})))
     with pytest.raises(JobFileError, match="is the job's own store"):

@@ -36,7 +36,7 @@ def metrics(folder: Path, name: str, rows: list[str], weight: dict[str, str] | N
 
 
 @pytest.mark.system
-def test_a_weight_counts_as_so_many_records(tmp_path: Path) -> None:
+def test_weight_is_equivalent_to_repeating_the_record(tmp_path: Path) -> None:
     rows = [(f"u{at % 7}", 3 if at % 3 == 0 else at % 2, int(at % 3 == 0)) for at in range(100)]
     once = [f"{user},{weight},{click}" for user, weight, click in rows]
     often = [f"{user},1,{click}" for user, weight, click in rows for _ in range(weight)]

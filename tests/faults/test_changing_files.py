@@ -84,7 +84,7 @@ def end(job: Path) -> dict[str, Any]:
 @pytest.mark.system
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize(("shards", "follow"), [(1, False), (3, False), (3, True)])
-def test_what_stays_readable_is_learned_once(
+def test_readable_records_are_trained_on_once(
     tmp_path: Path, shards: int, follow: bool, record_property: Callable[[str, object], None]
 ) -> None:
     seed = seed_of()

@@ -55,7 +55,7 @@ OPERATIONS = [
 EVERY = 1 if ALL else 3
 
 
-def test_every_protocol_has_its_steps_marked() -> None:
+def test_every_protocol_has_crash_points() -> None:
     assert len(TRAINING) >= 15
     assert len(OPERATIONS) >= 10
 
@@ -82,7 +82,7 @@ def test_a_crash_before_any_step_of_saving_loses_nothing(
     OPERATIONS[::EVERY],
     ids=[f"{what}-{mark}" for what, mark in OPERATIONS[::EVERY]],
 )
-def test_a_crash_in_an_operation_leaves_it_done_or_not_done(
+def test_operations_are_atomic_under_crashes(
     tmp_path: Path, operation: str, mark: Mark, record_property: Callable[[str, object], None]
 ) -> None:
     store = tmp_path / "store"
@@ -99,7 +99,7 @@ def test_a_crash_in_an_operation_leaves_it_done_or_not_done(
 
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize("operation", ["rollback", "reshard", "snapshot"])
-def test_an_operation_that_nobody_cuts_short_is_done(tmp_path: Path, operation: str) -> None:
+def test_uninterrupted_operation_completes(tmp_path: Path, operation: str) -> None:
     store = tmp_path / "store"
     stream = write_stream(tmp_path, seed=5, records=OPERATED, partitions=2)
     job = write_job(tmp_path, stream, model="counting", shards=2, store=store)

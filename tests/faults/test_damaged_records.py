@@ -84,7 +84,7 @@ def mutated(text: bytes, rng: random.Random) -> bytes:
 
 
 @pytest.mark.parametrize("kind", _READERS)
-def test_every_mutated_record_is_a_row_or_rejected(kind: str, tmp_path: Path) -> None:
+def test_every_mutated_record_is_parsed_or_rejected(kind: str, tmp_path: Path) -> None:
     rng = seeded()
     reasons: Counter[str] = Counter()
     header = (
@@ -134,7 +134,7 @@ def stored(path: Path, table: pa.Table, rng: random.Random) -> None:
 
 
 @pytest.mark.parametrize("suffix", ["parquet", "arrow"])
-def test_a_stored_record_is_rejected_if_its_text_is_none(suffix: str, tmp_path: Path) -> None:
+def test_columnar_record_with_invalid_utf8_is_rejected(suffix: str, tmp_path: Path) -> None:
     rng = seeded()
     reader = (ParquetReader if suffix == "parquet" else ArrowReader)(
         select=["user", "tags", "ts", "missing"], chunk_rows=500

@@ -163,7 +163,7 @@ def test_the_store_has_files_of_every_kind(whole: Whole) -> None:
 
 
 @pytest.mark.timeout(1_800)
-def test_damage_is_always_found_and_always_got_round(
+def test_corruption_is_always_detected_and_recovered_from(
     whole: Whole, record_property: Callable[[str, object], None]
 ) -> None:
     seed = int.from_bytes(os.urandom(4)) if ALL else 7
@@ -187,7 +187,7 @@ def test_damage_is_always_found_and_always_got_round(
     record_property("undetected", len(undetected))
 
 
-def test_a_store_with_damage_can_be_written_to_or_says_why_not(whole: Whole) -> None:
+def test_corrupt_store_is_writable_or_reports_why_not(whole: Whole) -> None:
     location = open_location(str(whole.folder))
     holder = partial(LeaseHolder.of_this_process, "test")
     for name, data in choices(whole, 8, 40):
@@ -204,7 +204,7 @@ def test_a_store_with_damage_can_be_written_to_or_says_why_not(whole: Whole) -> 
 
 
 @pytest.mark.parametrize("kind", ["block", "base", "commit"])
-def test_a_file_under_anothers_name_is_found(whole: Whole, kind: str) -> None:
+def test_file_stored_under_the_wrong_name_is_detected(whole: Whole, kind: str) -> None:
     location = open_location(str(whole.folder))
     names = whole.kinds()[kind]
     for taken, given in pairwise(names if ALL else names[:4]):
@@ -219,7 +219,7 @@ def test_a_file_under_anothers_name_is_found(whole: Whole, kind: str) -> None:
 
 
 @pytest.mark.parametrize("kind", ["block", "base", "commit", "snapshot"])
-def test_a_missing_file_is_got_round(whole: Whole, kind: str) -> None:
+def test_store_recovers_from_a_missing_file(whole: Whole, kind: str) -> None:
     location = open_location(str(whole.folder))
     names = whole.kinds()[kind]
     for name in names if ALL else names[::8]:
@@ -232,7 +232,7 @@ def test_a_missing_file_is_got_round(whole: Whole, kind: str) -> None:
             path.write_bytes(whole.files[name])
 
 
-def test_with_nothing_whole_it_says_so(whole: Whole) -> None:
+def test_store_without_an_intact_checkpoint_is_reported(whole: Whole) -> None:
     location = open_location(str(whole.folder))
     gone = [name for name in whole.files if name.endswith((".base", ".block"))]
     for name in gone:

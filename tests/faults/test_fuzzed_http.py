@@ -86,7 +86,7 @@ def status_of_raw(address: str, request: bytes) -> str:
 
 @pytest.mark.system
 @pytest.mark.timeout(3_600)
-def test_no_request_over_http_is_a_fault_of_the_server(tmp_path, caplog, record_property) -> None:
+def test_fuzzed_http_requests_cause_no_server_errors(tmp_path, caplog, record_property) -> None:
     caplog.set_level(logging.ERROR)
     seed = seed_of()
     print(f"seed {seed}")

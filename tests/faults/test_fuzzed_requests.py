@@ -120,7 +120,7 @@ def rejection_in(response: bytes) -> str:
 
 @pytest.mark.system
 @pytest.mark.timeout(3_600)
-def test_no_request_is_a_fault_of_the_server_or_costs_it_memory(
+def test_fuzzed_requests_cause_no_server_errors_or_memory_growth(
     process: Forked, record_property: Callable[[str, object], None]
 ) -> None:
     seed = seed_of()

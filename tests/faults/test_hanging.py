@@ -29,7 +29,7 @@ HANGS, LONGEST_S = (12, 120.0) if ALL else (1, 8.0)
 
 @pytest.mark.system
 @pytest.mark.timeout(3_600 if ALL else 300)
-def test_no_length_of_hang_changes_what_is_learned(
+def test_hangs_of_any_length_do_not_change_the_trained_model(
     tmp_path: Path, record_property: Callable[[str, object], None]
 ) -> None:
     seed = seed_of()

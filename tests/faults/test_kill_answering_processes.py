@@ -30,7 +30,7 @@ KILLS = (
 
 
 @pytest.mark.timeout(900)
-def test_no_kill_fails_a_prediction_or_tears_a_row(
+def test_kills_cause_no_failed_predictions_or_torn_rows(
     record_property: Callable[[str, object], None],
 ) -> None:
     seed = int.from_bytes(os.urandom(4)) if ALL else 1
@@ -66,7 +66,7 @@ def test_no_kill_fails_a_prediction_or_tears_a_row(
     record_property("predictions_under_kills", callers.answers)
 
 
-def test_nothing_outlives_a_replica_that_nobody_starts_again() -> None:
+def test_no_process_outlives_a_replica_that_is_not_restarted() -> None:
     """Nor does it take a fork for the fork server to have a successor."""
     life = Life(orphaned_s=0.2)
     serving, first = life.wait_serving(PROCESSES)
@@ -81,7 +81,7 @@ def test_nothing_outlives_a_replica_that_nobody_starts_again() -> None:
     wait_until_gone([*serving, fork_server])
 
 
-def test_a_process_that_hangs_is_replaced_and_so_is_one_that_should_start_it() -> None:
+def test_hung_serving_process_and_hung_fork_server_are_replaced() -> None:
     life = Life()
     serving, fork_server = life.wait_serving(PROCESSES)
     assert fork_server is not None

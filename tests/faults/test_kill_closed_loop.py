@@ -35,7 +35,9 @@ PEACE_S = 300.0 if ALL else 2.0
 @pytest.mark.system
 @pytest.mark.timeout(3_600 if ALL else 300)
 @pytest.mark.parametrize("counts", [True, False] if ALL else [True])
-def test_every_impression_is_learned_once_with_its_label(tmp_path: Path, *, counts: bool) -> None:
+def test_every_impression_is_trained_on_once_with_its_label(
+    tmp_path: Path, *, counts: bool
+) -> None:
     seed = seed_of()
     print(f"seed {seed}")
     rng = random.Random(seed)  # noqa: S311

@@ -24,7 +24,7 @@ DEADLINE_S = 60.0
 
 @pytest.mark.system
 @pytest.mark.timeout(900)
-def test_every_acknowledged_record_is_there_once_and_in_order(
+def test_every_acknowledged_record_is_stored_once_and_in_order(
     tmp_path: Path, record_property: Callable[[str, object], None]
 ) -> None:
     seed = int.from_bytes(os.urandom(4)) if ALL else 1

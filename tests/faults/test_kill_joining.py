@@ -50,7 +50,7 @@ def test_a_killed_joiner_writes_each_example_once_with_its_labels(
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize("mark", marks_in("ingest/joiner/process.py"), ids=str)
 @pytest.mark.parametrize("occurrence", [1, 2, 5] if ALL else [2])
-def test_a_joiner_that_dies_before_any_step_goes_on_where_it_was(
+def test_joiner_resumes_after_a_crash_before_any_step(
     tmp_path: Path, mark: Mark, occurrence: int, record_property: Callable[[str, object], None]
 ) -> None:
     flow = Flow(tmp_path, 1, 1, IMPRESSIONS)
@@ -62,5 +62,5 @@ def test_a_joiner_that_dies_before_any_step_goes_on_where_it_was(
     assert joined_to_the_end(tmp_path, "wait") == expected_of("wait", flow)
 
 
-def test_the_protocol_has_its_steps_marked() -> None:
+def test_joiner_protocol_has_crash_points() -> None:
     assert [mark.number for mark in marks_in("ingest/joiner/process.py")] == [1, 2, 3]

@@ -63,7 +63,7 @@ def digest_of(plan: Plan, numbers: tuple[int, int], batches: int) -> str:
 
 @pytest.mark.system
 @pytest.mark.timeout(900)
-def test_kills_around_a_new_base_leave_one_history(tmp_path: Path) -> None:
+def test_kills_during_a_base_model_switch_give_a_consistent_model(tmp_path: Path) -> None:
     seed = int.from_bytes(os.urandom(4)) if ALL else 1
     print(f"seed {seed}")
     rng = np.random.default_rng(seed)

@@ -38,7 +38,7 @@ LONGEST_LIFE_S = 1.0 if ALL else 0.4
     ("model", "shards"),
     [*product(["counting", "fm"], [1, 4]), ("recommender", 2), *more([("torch", 2)])],
 )
-def test_a_killed_run_ends_as_one_that_nobody_touched(
+def test_killed_run_matches_an_uninterrupted_run(
     tmp_path: Path,
     model: str,
     shards: int,
@@ -81,7 +81,7 @@ def test_each_example_is_applied_once_after_kills_at_the_memory_limit(tmp_path: 
 
 
 @pytest.mark.timeout(900)
-def test_what_was_learned_from_is_known_after_every_kill(tmp_path: Path) -> None:
+def test_deduplication_state_survives_every_kill(tmp_path: Path) -> None:
     """Of a stream that delivers a third of its events again, with a window that moves along."""
     stream = write_stream(tmp_path, 3, RECORDS, partitions=2)
     delivered = 0
@@ -110,7 +110,7 @@ def test_what_was_learned_from_is_known_after_every_kill(tmp_path: Path) -> None
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize("run", RUNS)
 @pytest.mark.parametrize("shards", [1, 4] if ALL else [2])
-def test_every_event_is_counted_once_whoever_is_killed(
+def test_every_event_is_counted_once_whichever_process_is_killed(
     tmp_path: Path, shards: int, run: int, record_property: Callable[[str, object], None]
 ) -> None:
     """Of ids, of pairs, and of what is shown after what: as a plain list of the stream's events has them."""

@@ -34,14 +34,14 @@ def append_numbers(folder: Path, acknowledged: Path, mark: Mark | None) -> None:
             print(n, file=done, flush=True)
 
 
-def test_every_protocol_has_its_steps_marked() -> None:
+def test_every_protocol_has_crash_points() -> None:
     assert len(STEPS) == 4 + 3 + 4
 
 
 @pytest.mark.system
 @pytest.mark.parametrize("exists", [False, True])
 @pytest.mark.parametrize("mark", STEPS, ids=str)
-def test_a_crash_before_any_step_loses_and_doubles_nothing(
+def test_crash_before_any_step_loses_and_duplicates_nothing(
     tmp_path: Path, mark: Mark, exists: bool, record_property: Callable[[str, object], None]
 ) -> None:
     folder, acknowledged = tmp_path / "log", tmp_path / "acknowledged"

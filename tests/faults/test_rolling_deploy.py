@@ -144,7 +144,7 @@ class Callers:
 
 @pytest.mark.system
 @pytest.mark.timeout(900)
-def test_no_call_fails_and_each_event_is_learned_once(tmp_path, start, record_property) -> None:
+def test_no_call_fails_and_each_event_is_trained_on_once(tmp_path, start, record_property) -> None:
     ports = {name: f"127.0.0.1:{free_port()}" for name in ("grpc", "http", "events", "admin")}
     job = write_job(
         tmp_path,

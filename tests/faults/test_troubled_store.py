@@ -41,7 +41,7 @@ SPEED = 0.05 if ALL else 0.25
 
 @pytest.mark.system
 @pytest.mark.timeout(3_600 if ALL else 300)
-def test_a_troubled_store_stops_neither_learning_nor_serving(
+def test_store_faults_stop_neither_training_nor_serving(
     tmp_path: Path, record_property: Callable[[str, object], None]
 ) -> None:
     seed = seed_of()

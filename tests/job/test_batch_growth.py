@@ -29,7 +29,7 @@ def sizes_of(plan, shards=1):
 
 
 @pytest.mark.parametrize("model", ["logistic", "fm"])
-def test_batches_of_ids_grow_to_four_times_their_size(model):
+def test_batches_of_id_only_models_grow_to_four_times_their_size(model):
     plan = plan_of(model={"kind": model})
     assert sizes_of(plan) == [1_024, 1_024, 2_048, 4_096, 4_096]
     assert sizes_of(plan, shards=2) == sizes_of(plan)

@@ -262,7 +262,7 @@ def _in_an_empty_folder(tmp_path, monkeypatch):
 
 
 @pytest.mark.parametrize(("terms", "text"), [*cases(REJECTED)])
-def test_a_rejected_combination_raises_its_reason(terms, text):
+def test_rejected_combination_raises_an_error_with_its_reason(terms, text):
     is_api = any(term.startswith(("Model", "argument", "challenger", "ONNX")) for term in terms)
     with (
         warnings.catch_warnings(action="ignore"),
@@ -338,7 +338,7 @@ def test_an_example_has_no_ignored_setting(file):
     assert setting_warnings(load_job(file).document) == []
 
 
-def test_a_value_that_requests_nothing_causes_no_warning():
+def test_no_op_value_causes_no_warning():
     keys = keys_with() | {
         "train": {"workers": 1, "standbys": 0, "passes": 1, "replay": None},
         "guard": "off",

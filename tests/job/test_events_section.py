@@ -29,7 +29,7 @@ def planned(folder: Path, section: Any) -> EventsServiceSection | None:
 
 
 @pytest.mark.system
-def test_a_job_opens_the_service_that_it_describes(tmp_path: Path) -> None:
+def test_job_starts_the_configured_events_service(tmp_path: Path) -> None:
     assert planned(tmp_path, None) is None
     (tmp_path / "token").write_text(TOKEN, encoding="utf-8")
     section = {"listen": "127.0.0.1:0", "tokens": [{"file": "token"}], "keep": {"age": "1h"}}
@@ -52,7 +52,7 @@ def test_a_job_opens_the_service_that_it_describes(tmp_path: Path) -> None:
         ({"sync_every": 0}, r"events\.sync_every: the interval must be above 0"),
     ],
 )
-def test_an_invalid_setting_is_rejected_at_its_key(
+def test_invalid_setting_is_rejected_with_its_key(
     tmp_path: Path, section: dict[str, object], message: str
 ) -> None:
     with pytest.raises(JobFileError, match=message):

@@ -18,7 +18,7 @@ ROWS = 20_000
     [{}, {"train": {"grain": "batch"}}, {"tables": {"default": {"capacity_rows": ROWS}}}],
     ids=["per example", "in batches", "per example and full"],
 )
-def test_the_estimate_is_within_a_byte_per_row(tmp_path, sections):
+def test_memory_estimate_is_accurate_to_one_byte_per_row(tmp_path, sections):
     lines = (f"{user},{user % 2}\n" for user in range(1, ROWS + 1))
     (tmp_path / "log.csv").write_text("user,click\n" + "".join(lines))
     job = write_job(

@@ -62,7 +62,7 @@ def plan_of(log, *, only_trains=True, source=(), **sections):
     ],
     ids=str,
 )
-def test_columns_with_another_use_keep_their_strings(log, changes, expected):
+def test_columns_with_other_uses_are_not_converted_to_integers(log, changes, expected):
     source = plan_of(log, **changes).source
     first, *_, last = source.read(source.partitions()[0], 0)
     assert [name for name in IDS if last.columns[name].type == pa.int64()] == expected.split()
@@ -85,7 +85,7 @@ def test_the_warm_up_compiles_the_kernels_if_a_second_chunk_may_follow(
     assert bool(calls) == expected
 
 
-def test_batches_and_quarantined_records_are_those_of_strings(log):
+def test_integer_id_columns_give_the_same_batches_and_quarantine_as_strings(log):
     def read(plan):
         [(_, batches)] = open_stream(
             plan, ManualClock(), StreamRequest(plan.source.partitions(), [{}])
@@ -105,7 +105,7 @@ def test_batches_and_quarantined_records_are_those_of_strings(log):
     assert record == {"user": "u8", "item": "i2", "site": "04", "click": "x", "ts": "1700009999"}
 
 
-def test_pair_counts_see_the_same_examples_if_batches_are_prepared_together(log, monkeypatch):
+def test_pair_counts_are_unchanged_if_batches_are_prepared_together(log, monkeypatch):
     def read():
         plan = plan_of(log, pairs="auto")
         [(_, batches)] = open_stream(

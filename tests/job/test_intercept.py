@@ -36,7 +36,7 @@ def train(folder, **changes):
     return "learns slowly" in output, json.loads(file.read_text())["rmse"]
 
 
-def test_the_advice_for_a_job_with_only_numeric_features_works(tmp_path):
+def test_suggested_fixes_for_a_numeric_only_job_reduce_the_error(tmp_path):
     x = np.random.default_rng(0).normal(size=(10_000, 2))
     table = np.column_stack([x, 100 + x @ [20, -10]])
     np.savetxt(tmp_path / "a.csv", table, "%.3f", ",", header="a,b,amount", comments="")

@@ -174,7 +174,7 @@ def test_reusing_the_slot_of_another_feature_is_rejected(store: Path) -> None:
         ({**DEEP, "hidden": [9]}, "dense variable mlp.0.weight: shape is [26, 9] in the job"),
     ],
 )
-def test_another_model_is_rejected(store: Path, model: dict[str, Any], reported: str) -> None:
+def test_changing_the_model_is_rejected(store: Path, model: dict[str, Any], reported: str) -> None:
     with pytest.raises(IncompatibleModelError) as rejected:
         check_plan(plan_of(store, FEATURES, model=model), ResumeSpec())
     assert any(line.startswith(reported) for line in rejected.value.differences)

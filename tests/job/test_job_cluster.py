@@ -88,7 +88,7 @@ def test_explicit_process_counts_override_the_section() -> None:
     assert plan.serve.servers == ()
 
 
-def test_in_one_process_the_section_changes_nothing() -> None:
+def test_cluster_section_has_no_effect_in_a_single_process() -> None:
     section = {"shards": 2, "replicas": 3}
     plan = plan_of(train={"grain": "example"}, cluster=section)
     assert (len(plan.shards), plan.serve.replicas) == (1, 1)
@@ -154,7 +154,7 @@ def test_the_replica_count_applies_to_each_part(
 
 
 @pytest.mark.system
-def test_the_schema_and_validate_show_the_section(tmp_path: Path) -> None:
+def test_schema_and_validate_show_the_cluster_section(tmp_path: Path) -> None:
     assert "cluster" in job_schema()["properties"]
     job = write_job(tmp_path, store={"url": "kept"}, cluster={"shards": 2, "workers": 3})
     result = CliRunner().invoke(app, ["job", "validate", str(job)])

@@ -222,7 +222,9 @@ IMPOSSIBLE: list[tuple[dict[str, Any], list[str]]] = [
 
 
 @pytest.mark.parametrize(("changes", "said"), WRONG_KEYS + IMPOSSIBLE)
-def test_a_bad_job_is_rejected_in_one_line(changes: dict[str, Any], said: list[str]) -> None:
+def test_invalid_job_is_rejected_with_a_one_line_error(
+    changes: dict[str, Any], said: list[str]
+) -> None:
     lines = problems_of(job_text(**changes))
     assert len(lines) == 1
     assert lines[0].startswith("bad.yaml")
@@ -230,7 +232,7 @@ def test_a_bad_job_is_rejected_in_one_line(changes: dict[str, Any], said: list[s
         assert part in lines[0]
 
 
-def test_every_problem_has_its_line() -> None:
+def test_each_error_is_reported_with_its_line_number() -> None:
     text = """\
 job: many
 source: {format: synthetic}

@@ -54,7 +54,7 @@ UNTIMED = {"source": {"format": "csv", "path": "a.csv"}, "label": {"column": "cl
         (UNTIMED | {"guard": {"window": "1m"}}, "guard: this needs timestamps"),
     ],
 )
-def test_invalid_settings_are_rejected(changes: dict[str, Any], message: str) -> None:
+def test_invalid_guard_settings_are_rejected(changes: dict[str, Any], message: str) -> None:
     with pytest.raises(JobFileError, match=message) as error:
         configure(parse_job(job_text(**changes)))
     assert "secret" not in str(error.value)

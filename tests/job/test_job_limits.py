@@ -54,7 +54,7 @@ def _long_texts() -> str:
     ],
     ids=["values", "texts", "brackets", "indentation", "digits", "decimals", "range", "features"],
 )
-def test_a_file_that_would_take_all_memory_is_rejected(text: str, said: str) -> None:
+def test_job_file_that_would_exhaust_memory_is_rejected(text: str, said: str) -> None:
     assert said in rejection(text)
 
 

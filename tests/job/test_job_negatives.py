@@ -32,7 +32,9 @@ def trained(folder: Path, **job: Any) -> dict[str, Any]:
 
 @pytest.mark.system
 @pytest.mark.parametrize("correction", ["log_odds", "weight"])
-def test_metrics_are_those_of_the_whole_stream(tmp_path: Path, correction: str) -> None:
+def test_negative_sampling_keeps_the_click_rate_and_calibration(
+    tmp_path: Path, correction: str
+) -> None:
     whole = trained(tmp_path)
     found = trained(tmp_path, negatives={"keep": 0.5, "correction": correction})
     assert found["examples"] < 0.7 * whole["examples"]
@@ -41,7 +43,7 @@ def test_metrics_are_those_of_the_whole_stream(tmp_path: Path, correction: str) 
 
 
 @pytest.mark.system
-def test_a_log_of_clicks_trains_with_drawn_negatives(tmp_path: Path) -> None:
+def test_click_only_log_trains_with_sampled_negatives(tmp_path: Path) -> None:
     rng = np.random.default_rng(4)
     users = rng.integers(0, 50, CLICKS)
     items = 10 * (users % 5) + rng.integers(0, 10, CLICKS)  # each user prefers ten items
@@ -95,7 +97,7 @@ def test_a_history_defaults_to_mean_pooling_only_where_a_sum_can_diverge(job, po
 
 
 @pytest.mark.system
-def test_a_long_history_does_not_diverge_with_drawn_negatives(tmp_path):
+def test_long_history_does_not_diverge_with_sampled_negatives(tmp_path):
     write_clicks(tmp_path, 2_000)
     found = trained(tmp_path, **with_history({"last": 50}))
     assert found["normalized_entropy"] < 1
@@ -104,7 +106,7 @@ def test_a_long_history_does_not_diverge_with_drawn_negatives(tmp_path):
 
 @pytest.mark.system
 @pytest.mark.parametrize(("pooling", "name"), [("mean", "read"), ("sum", "read"), ("sum", "seen")])
-def test_a_store_keeps_the_pooling_of_its_history(tmp_path, caplog, pooling, name):
+def test_existing_store_keeps_its_history_pooling_mode(tmp_path, caplog, pooling, name):
     digests = []
     for store, later in (("stated", {"pooling": pooling}), ("omitted", {})):
         for count, history in ((100, {"pooling": pooling}), (200, {"name": name, **later})):
@@ -118,7 +120,7 @@ def test_a_store_keeps_the_pooling_of_its_history(tmp_path, caplog, pooling, nam
 
 @pytest.mark.system
 @pytest.mark.parametrize("history", [{}, {"pooling": "sum"}])
-def test_validate_warns_of_a_summed_history_with_drawn_negatives(tmp_path, history):
+def test_validate_warns_about_sum_pooling_with_sampled_negatives(tmp_path, history):
     write_clicks(tmp_path, 100)
     job = write_job(tmp_path, **with_history(history))
     result = CliRunner().invoke(app, ["job", "validate", str(job)])
@@ -159,6 +161,8 @@ def test_validate_warns_of_a_summed_history_with_drawn_negatives(tmp_path, histo
         ),
     ],
 )
-def test_invalid_settings_are_rejected(changes: dict[str, Any], message: str) -> None:
+def test_invalid_negative_sampling_settings_are_rejected(
+    changes: dict[str, Any], message: str
+) -> None:
     with pytest.raises(JobFileError, match=message):
         configure(parse_job(job_text(**changes)))

@@ -63,7 +63,7 @@ def test_durations_are_parsed(text: object, seconds: float) -> None:
 
 
 @pytest.mark.parametrize("text", ["", "5", "h", "5 hours", "-1s", -1, True, None, "1h 30"])
-def test_a_wrong_duration_is_rejected(text: object) -> None:
+def test_invalid_duration_is_rejected(text: object) -> None:
     with pytest.raises(ValueError, match="duration"):
         duration_of(text)
 
@@ -73,7 +73,7 @@ def test_a_formatted_duration_parses_to_the_same_value(text: str) -> None:
     assert duration_of(format_duration(duration_of(text))) == duration_of(text)
 
 
-def test_scalars_are_those_of_yaml_1_2() -> None:
+def test_scalars_are_parsed_as_yaml_1_2() -> None:
     text = "a: off\nb: 1e-3\nc: 12:30\nd: 10_000\ne: '5'\nf: ~\ng: true\nh: 0.1.2\ni: -.5\n"
     document = parse_document(text, "t", Path(), {})
     assert document.root == {
@@ -95,7 +95,7 @@ def test_environment_variables_are_expanded_before_scalars_are_read() -> None:
     assert document.root == {"a": 3, "b": "3", "c": "x/y/z", "d": 7}
 
 
-def test_features_become_the_shared_specification() -> None:
+def test_features_resolve_to_a_feature_spec() -> None:
     plan = plan_of(
         features=[
             {"name": "user", "kind": "categorical", "column": "uid"},
@@ -114,7 +114,9 @@ def test_features_become_the_shared_specification() -> None:
     )
 
 
-def test_the_settings_of_a_kind_of_feature_are_its_keys(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_feature_section_keys_are_derived_from_the_feature_class(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setitem(KINDS, "ratio", Ratio)  # type: ignore[arg-type]
     section = section_of(Ratio)
     assert [*section.model_fields] == ["name", "kind", "column", "in_requests", "by"]
@@ -122,7 +124,7 @@ def test_the_settings_of_a_kind_of_feature_are_its_keys(monkeypatch: pytest.Monk
     assert section.model_validate(given).feature() == Ratio("clicks", "clicks", "views")
 
 
-def test_a_range_in_a_name_stands_for_many_features() -> None:
+def test_range_in_a_feature_name_expands_to_many_features() -> None:
     plan = plan_of(
         features=[
             {"name": "C{1..3}", "kind": "categorical"},
@@ -151,7 +153,7 @@ def test_defaults_depend_on_the_model() -> None:
     assert (cross.train.grain, cross.train.batch_size) == ("batch", 64)
 
 
-def test_tables_slots_and_admission() -> None:
+def test_tables_slots_and_admission_are_resolved() -> None:
     plan = plan_of(
         model={"kind": "deepfm", "dim": 4, "hidden": [8]},
         features=[
@@ -203,7 +205,7 @@ def test_dense_variables_use_the_models_initial_standard_deviation() -> None:
             assert math.isclose(variable.init_scale / math.sqrt(3), wanted)
 
 
-def test_published_formats_have_label_and_event_time() -> None:
+def test_known_formats_have_a_default_label_and_event_time() -> None:
     synthetic = plan_of().examples
     assert synthetic.label.columns == ("click",)
     assert synthetic.event_time == EventTimeSpec("event_ts_us", "us")
@@ -224,7 +226,7 @@ def test_a_job_can_define_its_missing_values() -> None:
     assert chosen == MissingTexts(("NA", "-1"), ())
 
 
-def test_files_without_lists_need_a_separator() -> None:
+def test_formats_without_a_list_type_require_a_separator() -> None:
     tags = {"name": "tags", "kind": "multi_valued"}
     source = {"format": "csv", "path": "x"}
     with pytest.raises(JobFileError, match=r"tags has no separator.* set one, such as separator"):
@@ -252,7 +254,7 @@ def test_replicas_listen_on_consecutive_ports() -> None:
     assert [server.port for server in free.serve.servers] == [0, 0]
 
 
-def test_the_model_name_has_the_job_and_a_fingerprint() -> None:
+def test_model_name_contains_the_job_name_and_a_fingerprint() -> None:
     def name(**changes: Any) -> str:
         return plan_of(**changes).shards[0].model
 
@@ -291,7 +293,7 @@ def test_a_store_path_that_is_not_utf_8_is_rejected() -> None:
 
 
 @pytest.mark.parametrize("file", sorted(EXAMPLES.glob("*.yaml")), ids=lambda file: file.stem)
-def test_examples_resolve(file: Path) -> None:
+def test_example_job_files_resolve(file: Path) -> None:
     plan = configure(load_job(file))
     assert plan.train.batch_size >= 1
     assert plan.make_model().row_width == plan.shards[0].tables[0].width

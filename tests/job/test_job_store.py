@@ -58,7 +58,7 @@ def test_sizes_are_parsed_and_formatted(text: object, size: int) -> None:
 
 
 @pytest.mark.parametrize("text", ["", "5", "GiB", "5 gigabytes", "-1B", -1, 1.5, True, None])
-def test_a_wrong_size_is_rejected(text: object) -> None:
+def test_invalid_size_is_rejected(text: object) -> None:
     with pytest.raises(ValueError, match="size"):
         size_of(text)
 
@@ -108,7 +108,7 @@ def test_all_keys_of_the_store_section_are_read() -> None:
     assert store_facts(plan).endswith("kept: 1d back, within 20GiB")
 
 
-def test_a_given_store_replaces_that_of_the_job() -> None:
+def test_store_argument_overrides_the_jobs_store_url() -> None:
     text = job_text(store={"url": "a", "checkpoint_every": "9s"})
     for job, every_s in ((text, 9.0), (job_text(), 1.0)):
         store = configure(parse_job(job), store="elsewhere").store
@@ -141,7 +141,7 @@ def test_an_empty_store_url_is_rejected() -> None:
         ({"train": {"standbys": 2}}, ["train.standbys: found 2", "less than or equal to 1"]),
     ],
 )
-def test_a_wrong_store_section_is_rejected(changes: dict[str, Any], said: list[str]) -> None:
+def test_invalid_store_section_is_rejected(changes: dict[str, Any], said: list[str]) -> None:
     problem = problem_of(**changes)
     for part in said:
         assert part in problem
@@ -153,7 +153,7 @@ def test_by_default_the_admin_service_listens_on_loopback() -> None:
     assert service_facts(plan.admin) == "127.0.0.1, any free port, no token, no TLS"
 
 
-def test_the_admin_service_may_be_off() -> None:
+def test_admin_service_can_be_disabled() -> None:
     for admin in ("null", "off", "false"):
         text = job_text()[:-1] + f', "admin": {admin}}}'
         plan = configure(parse_job(text))
@@ -161,7 +161,7 @@ def test_the_admin_service_may_be_off() -> None:
         assert service_facts(plan.admin) == "off"
 
 
-def test_an_admin_service_beyond_loopback_has_a_token_and_tls(tmp_path: Path) -> None:
+def test_non_loopback_admin_service_requires_a_token_and_tls(tmp_path: Path) -> None:
     admin = {
         "listen": "192.0.2.1:7000",
         "tokens": [{"env": "ADMIN_TOKEN"}, {"file": "more.tokens", "calls_per_s": 2}],
@@ -204,7 +204,7 @@ def test_loopback_needs_no_token_and_no_tls(host: str) -> None:
         ("on", "it should"),
     ],
 )
-def test_a_wrong_admin_section_is_rejected(admin: Any, said: str) -> None:
+def test_invalid_admin_section_is_rejected(admin: Any, said: str) -> None:
     assert said in problem_of(admin=admin)
 
 
@@ -247,7 +247,7 @@ def dense_of(specs: tuple[ShardSpec, ...]) -> list[set[str]]:
 
 
 @pytest.mark.parametrize("shards", [1, 2, 3, 7])
-def test_a_plan_makes_any_number_of_shards(shards: int) -> None:
+def test_plan_builds_shard_specs_for_any_shard_count(shards: int) -> None:
     changes: dict[str, Any] = {
         "model": {"kind": "deepfm", "dim": 4, "hidden": [8]},
         "tables": {"default": {"capacity_rows": 100}},
@@ -264,7 +264,7 @@ def test_a_plan_makes_any_number_of_shards(shards: int) -> None:
     assert even_shard_map(shards).max() + 1 == len(by_hand)
 
 
-def test_a_wrong_number_of_shards_is_rejected() -> None:
+def test_invalid_shard_count_is_rejected() -> None:
     plan = plan_of()
     with pytest.raises(JobFileError, match=r"train\.shards: .*1 to 1,024"):
         plan.shard_specs(0)
@@ -291,7 +291,7 @@ def test_validate_shows_store_admin_and_standbys(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("name", ["synthetic", "custom-csv"])
-def test_the_commented_sections_of_an_example_work(name: str) -> None:
+def test_commented_out_sections_of_an_example_job_are_valid(name: str) -> None:
     text = (EXAMPLES / f"{name}.yaml").read_text("utf-8")
     plain, hints = text[: (at := text.index("# store:"))], text[at:]
     hints = re.sub(r"^# (?=store:|admin:|  )", "", hints, flags=re.MULTILINE)

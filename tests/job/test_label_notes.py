@@ -64,7 +64,7 @@ def test_a_leaking_feature_is_reported_but_a_predictive_one_is_not(tmp_path: Pat
             assert (note in output(tmp_path, "job", "validate", feature=feature)) == is_reported
 
 
-def test_lists_in_strings_that_are_never_split_are_reported(tmp_path: Path) -> None:
+def test_unsplit_lists_in_string_columns_are_reported(tmp_path: Path) -> None:
     note = "reads strings such as 'a0|b0' as one value each: set separator: '|' if | separates them"
     lines = [f"a{number}|b{number},{number % 2}" for number in range(10)]
     (tmp_path / "log.csv").write_text("\n".join(["tags,click", *lines]) + "\n")

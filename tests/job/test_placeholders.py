@@ -17,13 +17,13 @@ from trilith.model.fids import fid
 PLACEHOLDERS = ["undefined", "(not set)", "[object Object]", str(UUID(int=0))]
 
 
-def test_a_placeholder_forms_no_slate() -> None:
+def test_placeholder_request_ids_are_not_grouped_into_slates() -> None:
     columns = pa.record_batch({"request": [*PLACEHOLDERS, "r1"] * 2})
     assert len(np.unique(slate_keys(columns, ["request"], USUAL_MISSING))) == 9
 
 
 @pytest.mark.system
-def test_a_placeholder_has_no_history_or_attributes_and_marks_no_duplicate(tmp_path) -> None:
+def test_placeholder_ids_get_no_history_attributes_or_deduplication(tmp_path) -> None:
     users = [*PLACEHOLDERS, "anna"]
     shown = [
         {**record, "user": user, "event": user, "country": "SE", "click": 1}

@@ -28,11 +28,11 @@ def why(**changes):
         ({"features": [{"name": "title", "kind": "text"}]}, "text encoder"),
     ],
 )
-def test_threads_serve_a_job_that_needs_more_than_shared_rows(changes, reason) -> None:
+def test_serving_uses_threads_if_the_job_needs_more_than_shared_rows(changes, reason) -> None:
     assert reason in why(**changes)
 
 
-def test_a_child_serves_by_default_if_the_system_has_memory_files(monkeypatch) -> None:
+def test_serving_defaults_to_a_child_process_if_memfd_is_available(monkeypatch) -> None:
     assert why() == ""
     monkeypatch.delattr(os, "memfd_create", raising=False)  # as in conda-forge's Python
     assert why() == ""

@@ -47,7 +47,7 @@ def measured(**settings: Any) -> Statistics:
     return found
 
 
-def test_each_outcome_has_inputs_of_its_own_and_a_store_counts_all() -> None:
+def test_each_outcome_adds_its_own_inputs_but_all_outcomes_are_stored() -> None:
     whole = measured()
     by_outcome = {name: measured(count=[name]) for name in OUTCOMES}
     assert all(by_outcome[name].inputs for name in OUTCOMES)
@@ -60,7 +60,7 @@ def test_each_outcome_has_inputs_of_its_own_and_a_store_counts_all() -> None:
     assert found.inputs == whole.inputs
 
 
-def test_an_unknown_outcome_is_rejected_with_the_valid_ones() -> None:
+def test_unknown_outcome_error_lists_the_valid_outcomes() -> None:
     with pytest.raises(JobFileError) as caught:
         measured(count=["views", "clck"])
     assert "statistics.count[1]: found clck" in str(caught.value)
@@ -81,7 +81,7 @@ def test_a_job_that_counts_only_clicks_trains_and_serves() -> None:
 
 
 @pytest.mark.system
-def test_a_job_learns_from_mean_ratings_and_requests_carry_none(tmp_path: Path) -> None:
+def test_mean_rating_statistics_are_trained_and_filled_in_at_serving(tmp_path: Path) -> None:
     lines = ["at,user,film,rating,hours"]
     for n in range(600):
         film = n % 7
@@ -129,7 +129,7 @@ def test_a_closed_loop_has_the_same_recipe_with_and_without_data(tmp_path, chang
     assert bool(plans[0].recipe.slates.value) == plans[0].train.metrics.impressions == (not changes)
 
 
-def test_first_requests_with_one_candidate_do_not_remove_the_item_statistics(tmp_path) -> None:
+def test_initial_single_candidate_requests_do_not_remove_item_statistics(tmp_path) -> None:
     inputs = inputs_of(loop_on(tmp_path / "single", 1))
     assert "item click rate 1h" in inputs
     assert inputs == inputs_of(loop_on(tmp_path / "empty", 0))

@@ -57,7 +57,7 @@ def test_an_explicit_unit_is_trusted_unless_another_fits(tmp_path: Path) -> None
     assert "with event_time.unit: s it is 2024-03-14" in reported(tmp_path, seconds, unit="ms")
 
 
-def test_one_time_in_the_far_past_is_no_sign_of_a_wrong_unit(tmp_path: Path) -> None:
+def test_single_very_old_timestamp_does_not_suggest_a_wrong_unit(tmp_path: Path) -> None:
     assert not reported(tmp_path, [1, *(round(when.timestamp()) for when in MOMENTS)])
 
 

@@ -71,7 +71,7 @@ def test_enrichers_are_warmed_up_before_training(
 @pytest.mark.parametrize(
     ("duty", "expected"), [("training", {"place_rows", "copy_rows"}), ("worker", {"copy_rows"})]
 )
-def test_several_shards_warm_up_each_way_of_training_that_the_process_may_need(
+def test_multi_shard_warm_up_covers_every_needed_training_path(
     duty: ProcessRole, expected: set[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     called: set[str] = set()
@@ -82,7 +82,7 @@ def test_several_shards_warm_up_each_way_of_training_that_the_process_may_need(
     assert called == expected
 
 
-def test_layers_warm_up_the_kernels_of_features_with_few_ids(
+def test_deepfm_warm_up_compiles_low_cardinality_feature_kernels(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     called: set[str] = set()
@@ -130,7 +130,7 @@ print(sorted((loaded() | writing) - before))
 
 
 @pytest.mark.system
-def test_training_and_syncing_need_no_kernel_that_the_warm_up_left_out() -> None:
+def test_warm_up_compiles_all_training_and_sync_kernels() -> None:
     """Compiling a kernel later would stall the worker or the replica for seconds."""
     job = job_text(model={"kind": "deepfm"}, statistics="auto")
     command = [sys.executable, "-c", RUN_AFTER_WARM_UP, job]

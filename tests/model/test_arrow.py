@@ -17,7 +17,7 @@ DATE = r"^\d{4}-\d\d-\d\d"
 
 @pytest.mark.parametrize("bad_rows", [[], [0], [16], [0, 7, 8, 16], list(range(17))])
 @pytest.mark.parametrize("bad", ["2024-13-01", "soon"])
-def test_only_the_values_that_fail_become_null(bad_rows: list[int], bad: str) -> None:
+def test_only_unconvertible_values_become_null(bad_rows: list[int], bad: str) -> None:
     texts = [bad if row in bad_rows else "2024-01-01" for row in range(17)]
     column = pa.array([*texts, None], pa.string())
     cast, failed = castable(column, pa.timestamp("us"), DATE)
@@ -28,7 +28,7 @@ def test_only_the_values_that_fail_become_null(bad_rows: list[int], bad: str) ->
     ]
 
 
-def test_kernels_get_one_kind_of_array_whoever_made_the_column() -> None:
+def test_kernel_input_arrays_are_read_only_for_any_column_source() -> None:
     """Another kind would be compiled when it first comes: a user would wait for seconds."""
     texts = pa.array(["a", "", "12"])
     out = pa.BufferOutputStream()

@@ -48,7 +48,7 @@ def test_plain_labels_are_zero_one_true_or_false() -> None:
         assert labels(column) == ([1.0, 0.0], {})
 
 
-def test_other_labels_are_rejected_by_kind() -> None:
+def test_invalid_labels_are_rejected_with_a_specific_reason() -> None:
     found, reasons = labels(pa.array(["1", "2", "yes", None, "nan", "", "NA"]))
     assert found == [1.0, 0.0, 0.0, 0.0, 0.0, 0.0, 0.0]
     unknown = "label 'x' is not 0 and 1, -1 and 1, or true and false"
@@ -57,7 +57,7 @@ def test_other_labels_are_rejected_by_kind() -> None:
     assert sorted(labels(pa.array([0.5, float("nan"), -2.0]))[1]) == [0, 1, 2]
 
 
-def test_rules_make_labels_of_values() -> None:
+def test_label_rules_convert_values_to_labels() -> None:
     events = pa.array(["view", "purchase", " purchase ", "", None, "a, b", "Purchase"])
     for rule, expected in (
         ("== purchase", [0, 1, 1, 0, 0, 0, 0]),
@@ -73,7 +73,7 @@ def test_rules_make_labels_of_values() -> None:
     assert labels(events, '!= ""') == ([1, 1, 1, 0, 0, 1, 1], {})
 
 
-def test_rules_compare_values_as_ids_whatever_carries_them() -> None:
+def test_label_rules_compare_values_as_ids_in_any_column_type() -> None:
     for column in (pa.array(["True", "false"]), pa.array([True, False])):
         assert labels(column, "== true") == ([1.0, 0.0], {})
     mixed = pa.array(["3", "3.0", "x"])
@@ -85,7 +85,7 @@ def test_rules_compare_values_as_ids_whatever_carries_them() -> None:
     )
 
 
-def test_rules_make_labels_of_numbers() -> None:
+def test_label_rules_convert_numbers_to_labels() -> None:
     ratings = pa.array(["3", "4", "5", "x", ""])
     assert labels(ratings, ">= 4")[0] == [0.0, 1.0, 1.0, 0.0, 0.0]
     assert sorted(labels(ratings, ">= 4")[1]) == [3, 4]
@@ -115,7 +115,7 @@ def test_rules_make_labels_of_numbers() -> None:
         'in ["a]',
     ],
 )
-def test_what_is_no_rule_is_rejected_with_an_example(rule: str) -> None:
+def test_invalid_label_rule_is_rejected_with_an_example(rule: str) -> None:
     with pytest.raises(FeatureError, match="is not a valid rule; use >=, <=, > or <"):
         LabelSpec("x", rule)
 
@@ -125,7 +125,7 @@ def event_times(column: Any, form: str = "auto") -> tuple[list[int], list[int]]:
     return EventTimeSpec("x", form).extract(rows).tolist(), sorted(rows.rejections)
 
 
-def test_units_since_the_epoch() -> None:
+def test_unix_timestamps_are_parsed_in_every_unit() -> None:
     for form, value in (
         ("s", 1_413_849_600),
         ("ms", 1_413_849_600_000),
@@ -149,7 +149,7 @@ def test_units_since_the_epoch() -> None:
     assert event_times(pa.array([1, 2**62, None, -1]), "s") == ([1_000_000, 0, 0, 0], [1, 2, 3])
 
 
-def test_digits_may_be_a_date() -> None:
+def test_digit_strings_can_be_parsed_as_dates() -> None:
     assert event_times(pa.array([20141021, 20141021000000])) == ([HOUR_2014_10_21_00] * 2, [])
     assert event_times(pa.array(["20141021"])) == ([HOUR_2014_10_21_00], [])
     no_date = pa.array([20141321, 20140230])
@@ -157,7 +157,7 @@ def test_digits_may_be_a_date() -> None:
     assert event_times(pa.array([20141021]), "s") == ([20141021_000_000], [])
 
 
-def test_iso_times_are_utc_unless_they_say_otherwise() -> None:
+def test_iso_times_default_to_utc() -> None:
     same = ["2014-10-21", "2014-10-21 00:00", "2014-10-21T00:00:00Z", "2014-10-21T02:00:00+02:00"]
     more = ["2014-10-21T00:00:00.000000", "2014-10-20T19:00:00-0500", "20141021T000000"]
     also = [
@@ -174,7 +174,7 @@ def test_iso_times_are_utc_unless_they_say_otherwise() -> None:
     assert event_times(fine, "iso") == ([1_123_456, 0, 0, 0], [1, 2, 3])
 
 
-def test_patterns_read_text_and_integers() -> None:
+def test_time_patterns_parse_strings_and_integers() -> None:
     for column in (pa.array([14102100]), pa.array(["14102100"]), pa.array([14102100.0])):
         assert event_times(column, "%y%m%d%H") == ([HOUR_2014_10_21_00], [])
     assert event_times(pa.array(["14102100", "141021001", "x", None]), "%y%m%d%H")[1] == [1, 2, 3]
@@ -189,14 +189,14 @@ def test_arrow_times_need_no_format() -> None:
 
 
 @pytest.mark.parametrize("unit", ["s", "ms", "us", "ns"])
-def test_a_time_beyond_all_calendars_is_that_records_own(unit: Any) -> None:
+def test_out_of_range_timestamp_invalidates_only_its_record(unit: Any) -> None:
     words = pa.array([2**62, -(2**62), 2**63 - 1, 1])
     found, bad = event_times(words.cast(pa.timestamp(unit)))
     assert bad == [0, 1, 2]
     assert found[3] == {"s": 1_000_000, "ms": 1_000, "us": 1, "ns": 0}[unit]
 
 
-def test_unknown_formats_are_rejected_and_other_columns_have_no_time() -> None:
+def test_unknown_time_formats_and_non_time_columns_are_rejected() -> None:
     with pytest.raises(FeatureError, match="use auto, s, ms, us, ns, min, d, excel, iso"):
         EventTimeSpec("x", "minutes")
     for column in (pa.array([1.5]), pa.array([True]), pa.array([[1, 2]]), pa.array([{"a": 1}])):
@@ -213,7 +213,7 @@ SPEC = ExampleSpec(
 SPANS = (Span("p", 10, 20), Span("q", 0, 3))
 
 
-def test_bad_rows_are_reported_and_not_in_the_batch() -> None:
+def test_invalid_rows_are_reported_and_excluded_from_the_batch() -> None:
     columns = pa.record_batch(
         {
             "u": ["a", "b", "c", "d", "e"],
@@ -242,7 +242,7 @@ def test_bad_rows_are_reported_and_not_in_the_batch() -> None:
             assert found.offsets.tolist() == column.offsets.tolist()
 
 
-def test_a_batch_of_bad_rows_only_is_empty_but_keeps_its_spans() -> None:
+def test_all_invalid_batch_is_empty_but_keeps_its_spans() -> None:
     columns = pa.record_batch({"u": ["a"], "g": [None], "n": ["x"], "y": ["1"]})
     assembled = SPEC.assemble(columns, np.zeros(1, np.int64), SPANS)
     assert assembled.batch.size == 0
@@ -250,14 +250,14 @@ def test_a_batch_of_bad_rows_only_is_empty_but_keeps_its_spans() -> None:
     assert len(assembled.bad_rows) == 1
 
 
-def test_a_stream_without_time_needs_no_column_for_it() -> None:
+def test_stream_without_event_time_needs_no_time_column() -> None:
     assert SPEC.columns == ("u", "g", "n", "y", "t")
     untimed = ExampleSpec(SPEC.features, SPEC.label, OffsetClock(start_us=7, step_us=10))
     assert untimed.columns == ("u", "g", "n", "y")
     assert OffsetClock(start_us=7, step_us=10).of(np.array([3])).tolist() == [37]
 
 
-def test_select_keeps_the_order_asked_for() -> None:
+def test_select_keeps_the_requested_order() -> None:
     columns = pa.record_batch(
         {"u": [1, 2, 3], "g": ["a|b", "", "c"], "n": [1, 2, 3], "y": [0, 1, 0], "t": [1, 2, 3]}
     )
@@ -270,7 +270,7 @@ def test_select_keeps_the_order_asked_for() -> None:
     assert picked.columns["g"].fids.tolist() == [everything[2], everything[0], everything[1]]
 
 
-def test_weights_are_read_as_any_number_is() -> None:
+def test_weights_are_parsed_like_other_numbers() -> None:
     for column in (pa.array([2, 0]), pa.array(["2.0", " 0 "]), pa.array([2.0, 0.0])):
         rows = rows_of(column)
         assert WeightSpec("x").extract(rows).tolist() == [2.0, 0.0]
@@ -307,7 +307,7 @@ def numbers(column: Any, loss: str) -> tuple[list[float], dict[int, str]]:
     return found.tolist(), {row: bad.reason for row, bad in rows.rejections.items()}
 
 
-def test_labels_of_numbers_are_those_that_the_loss_can_use() -> None:
+def test_numeric_labels_are_validated_against_the_loss() -> None:
     column = pa.array(["2.5", "-1", "two", "", None, "nan", "inf", "1e16", "0"])
     reasons = {
         2: "label 'x' is not a finite number",
@@ -324,6 +324,6 @@ def test_labels_of_numbers_are_those_that_the_loss_can_use() -> None:
         assert numbers(column, loss) == ([2.5, *[0.0] * 8], reasons | negative)
 
 
-def test_a_rule_for_positives_and_a_loss_of_numbers_exclude_one_another() -> None:
+def test_positive_label_rule_and_regression_loss_are_mutually_exclusive() -> None:
     with pytest.raises(FeatureError, match="poisson loss needs numeric labels; remove positive_if"):
         LabelSpec("x", "> 3", LOSSES["poisson"])

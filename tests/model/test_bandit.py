@@ -49,7 +49,7 @@ class Problem:
         return out
 
 
-def test_training_matches_a_kalman_filter_that_drops_the_covariance_between_blocks():
+def test_training_matches_a_block_diagonal_kalman_filter():
     n, problem = 60, Problem(60)
     labels = np.random.default_rng(4).integers(2, size=n)
     heads, weights = np.zeros((n, HEADS, SIZE)), np.zeros((n, WEIGHTS))
@@ -73,7 +73,7 @@ def test_training_matches_a_kalman_filter_that_drops_the_covariance_between_bloc
     np.testing.assert_allclose(problem.predict(), expected * shrink, atol=1e-5)
 
 
-def test_the_slopes_of_the_priors_match_finite_differences():
+def test_prior_gradients_match_finite_differences():
     problem, expected = Problem(30), []
     problem.learn(np.arange(30) % 3 == 0)
     for priors in problem.weights.priors, problem.heads.priors:
@@ -107,7 +107,7 @@ def test_an_indefinite_head_still_has_a_valid_covariance():
     assert np.linalg.eigvalsh(problem.arguments()[3][:, 1:]).min() > 0
 
 
-def test_signs_are_the_bits_of_each_hash():
+def test_random_signs_come_from_the_id_hash_bits():
     def mixed(bits):
         for factor in 0xFF51AFD7ED558CCD, 0xC4CEB9FE1A85EC53:
             bits = (bits ^ bits >> 33) * factor % 2**64

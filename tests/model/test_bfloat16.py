@@ -97,7 +97,7 @@ def test_the_emulation_flushes_subnormal_operands_and_sums(monkeypatch, scales):
     assert_matches_reference(Bfloat16Products(is_native=False), *scaled)
 
 
-def test_nan_and_infinity_reach_their_own_results_and_no_later_product(products):
+def test_nan_and_infinity_do_not_leak_into_other_results_or_later_products(products):
     x, weight, dout = operands(70, 70, 70)
     x.view(np.uint32)[:5, 3] = 0x7F80_0001, 0x7FFF_FFFF, 0xFFFF_FFFF, 0x7F80_0000, 0xFF80_0000
     weight[69, 69], dout[69, 0] = np.nan, np.inf
@@ -127,7 +127,7 @@ def test_small_products_use_float32(products, shape):
 
 @pytest.mark.skipif(platform.machine() != "x86_64", reason="the instruction is one of x86-64")
 @pytest.mark.parametrize("cpu", ["generic", "x86-64-v3", "cooperlake"])
-def test_the_native_tile_has_the_instruction_for_any_target(cpu):
+def test_native_tile_emits_bf16_instructions_for_any_target_cpu(cpu):
     module = ir.Module()
     tile_function(module, is_native=True).linkage = ""
     machine = llvm.Target.from_default_triple().create_target_machine(cpu)

@@ -11,7 +11,7 @@ from trilith.model.loss import sigmoid
 
 
 @pytest.mark.parametrize("rate", [0.001, 0.1, 0.5, 1.0])
-def test_shifted_logits_and_corrected_probabilities_are_those_of_the_paper(rate: float) -> None:
+def test_logit_shift_and_probability_correction_match_the_paper(rate: float) -> None:
     logits = np.linspace(-6, 6, 25).astype(np.float32)
     p = 1 / (1 + np.exp(-logits.astype(np.float64)))
     expected = p / (p + (1 - p) / rate)
@@ -21,7 +21,7 @@ def test_shifted_logits_and_corrected_probabilities_are_those_of_the_paper(rate:
     np.testing.assert_allclose(sampling.predictions(sigmoid(logits)), expected, rtol=1e-4)
 
 
-def test_with_weights_predictions_stay_as_they_are() -> None:
+def test_weight_correction_leaves_predictions_unchanged() -> None:
     sampling = NegativeSampling(0.25, "weight")
     assert sampling.shift == 0.0
     some = np.array([0.1, 0.5], np.float32)

@@ -58,7 +58,7 @@ def some_candidates(model: Model, size: int, shared: int, seed: int) -> Candidat
         ("dcn", {"dim": 4, "hidden": [8]}),
     ],
 )
-def test_logits_of_candidates_are_those_of_a_batch(kind: str, options: dict[str, object]) -> None:
+def test_candidate_logits_match_batch_logits(kind: str, options: dict[str, object]) -> None:
     model = pipeline_of(build_model(kind, LAYOUT, options), LAYOUT, None)
     for seed, size in enumerate((1, 2, 6, 7, 1_000, 3)):
         for shared in (0, 2, FIELDS):
@@ -68,7 +68,7 @@ def test_logits_of_candidates_are_those_of_a_batch(kind: str, options: dict[str,
             np.testing.assert_allclose(found, expected, rtol=1e-4, atol=1e-4)
 
 
-def test_what_is_no_number_comes_through_all_layers() -> None:
+def test_nan_input_propagates_through_all_layers() -> None:
     model = build_model("deepfm", LAYOUT, {"dim": 4, "hidden": [8, 8]})
     candidates = some_candidates(model, 9, 2, 1)
     candidates.numbers[4, 0] = np.nan

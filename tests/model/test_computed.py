@@ -43,7 +43,7 @@ def given(column: Any, kind: Kind) -> Any:
         pa.array([AT_S, None]),
     ],
 )
-def test_a_time_is_a_number_of_seconds_however_it_is_held(column: Any) -> None:
+def test_times_of_any_type_are_passed_as_seconds(column: Any) -> None:
     np.testing.assert_array_equal(given(column, "number"), [AT_S, np.nan])
 
 
@@ -58,14 +58,14 @@ def test_a_time_is_a_number_of_seconds_however_it_is_held(column: Any) -> None:
         (pa.array([{"id": 7, "at": date(2026, 3, 2)}]), '{"id": 7, "at": "2026-03-02"}', np.nan),
     ],
 )
-def test_stored_values_are_given_as_text_and_as_numbers(
+def test_stored_values_are_passed_as_strings_and_numbers(
     column: Any, text: str, number: float
 ) -> None:
     assert given(column, "text") == [text]
     np.testing.assert_array_equal(given(column, "number"), [number])
 
 
-def test_lists_are_lists_and_other_values_are_too_where_lists_are_wanted() -> None:
+def test_lists_are_passed_as_lists_and_scalars_are_wrapped_on_request() -> None:
     lists = pa.array([["light", "sale"], [], None])
     assert given(lists, "text") == [["light", "sale"], [], None]
     assert given(lists, "texts") == [["light", "sale"], [], []]
@@ -76,7 +76,7 @@ def test_lists_are_lists_and_other_values_are_too_where_lists_are_wanted() -> No
             assert [values.tolist() for values in found] == [[1.0, 2.0], [3.0]]
 
 
-def test_a_function_that_fails_costs_the_records_for_which_it_does() -> None:
+def test_failing_function_rejects_only_the_affected_records() -> None:
     def share(parts: Any, wholes: Any) -> list[float]:
         return [int(part) / int(whole) for part, whole in zip(parts, wholes, strict=True)]
 
@@ -95,7 +95,7 @@ def test_a_function_that_fails_costs_the_records_for_which_it_does() -> None:
     assert "division by zero" in columns.column("function of share")[2].as_py()
 
 
-def test_functions_that_depend_on_more_than_their_rows_are_found_out() -> None:
+def test_functions_that_depend_on_more_than_their_row_are_detected() -> None:
     seen: Counter[str] = Counter()
 
     def sights(texts: list[str]) -> list[int]:

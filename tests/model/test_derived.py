@@ -36,7 +36,7 @@ def drawn(kind, options, heads=()):
 
 
 @pytest.mark.parametrize("dim", [1, 16, 19])
-def test_attention_is_what_its_formula_says(dim) -> None:
+def test_attention_matches_its_formula(dim) -> None:
     rng, offsets = np.random.default_rng(dim), np.array([0, 0, 1, 21, 24])
     batch = example_batch(rng, LAYOUT, 4)
     history = FidColumn(rng.integers(2 << 48, (2 << 48) + 9, 24, np.uint64), offsets)
@@ -57,13 +57,13 @@ def test_attention_is_what_its_formula_says(dim) -> None:
 
 
 @pytest.mark.parametrize("given", [*MODELS, ("fm", {"dim": 17})], ids=str)
-def test_gradients_are_central_differences(given) -> None:
+def test_gradients_match_central_differences(given) -> None:
     model, inputs, rng = drawn(*given)
     check_gradients(model.forward, model.backward, inputs, rng)
 
 
 @pytest.mark.parametrize("given", MODELS[:2], ids=str)
-def test_layers_are_all_that_the_machine_of_ids_leaves(given) -> None:
+def test_layer_output_plus_fm_output_equals_the_full_logit(given) -> None:
     """So what learns by example and what learns from the batch add up to what is served."""
     model, inputs, rng = drawn(*given)
     machine = build_model("fm", FeatureLayout(PLAIN, LAYOUT.numbers), {"dim": 3})

@@ -36,7 +36,7 @@ def test_contributions_add_up_to_the_logit(model: str, layout: str) -> None:
         assert total == pytest.approx(logit, abs=1e-5)
 
 
-def test_a_weight_is_the_contribution_of_its_id() -> None:
+def test_id_contribution_equals_its_weight() -> None:
     built, inputs, _ = case("logistic", "single", size=1)
     found = explained(built, inputs, "single", 1)
     lookup, rows = inputs.lookups["t"], inputs.rows["t"]
@@ -51,7 +51,7 @@ def test_a_weight_is_the_contribution_of_its_id() -> None:
     )
 
 
-def test_a_pair_shares_its_effect_evenly() -> None:
+def test_pairwise_interaction_is_split_evenly_between_its_features() -> None:
     """Of a factorisation machine, from a single order taken both ways."""
     built, inputs, _ = case("fm", "single", size=1)
     found = explained(built, inputs, "single", 1)
@@ -87,7 +87,7 @@ def of_many_ids(count: int) -> Inputs:
     )
 
 
-def test_what_an_explanation_costs_does_not_grow_with_the_ids_of_the_example() -> None:
+def test_explanation_cost_does_not_grow_with_the_id_count() -> None:
     layout, unknown, model = LAYOUTS["pooled"], np.zeros(1, np.float32), Counting()
     explain(model, of_many_ids(200_000), layout, unknown)
     assert model.ids < 20_000_000

@@ -97,7 +97,7 @@ def carried(lists: list[list[Any]], carrier: str) -> pa.Array[Any]:
     st.sampled_from(["text", "closed text", "texts", "lists"]),
     st.sampled_from([*LABELS]),
 )
-def test_every_carrier_gives_the_examples_of_a_plain_loop(
+def test_explode_matches_a_reference_loop_for_every_column_type(
     log: list[Record], items: str, others: str, label: str
 ) -> None:
     shown: list[list[Any]] = [record.shown for record in log]
@@ -146,7 +146,7 @@ def exploded(spec: ExplodeSpec, **columns: Any) -> tuple[list[dict[str, Any]], d
     return found.columns.to_pylist(), {row: why.reason for row, why in found.rejections.items()}
 
 
-def test_a_news_log_with_labels_behind_the_items() -> None:
+def test_news_log_with_label_suffixes_on_items_is_exploded() -> None:
     """As MIND has them: pairs between blanks, of which there may be too many."""
     spec = ExplodeSpec({"news": "impressions"}, separator=" ", label_after="-")
     rows, reasons = exploded(spec, impressions=["N55-0 A-1-1", " N2-0  N3-1 ", "", None, "N9"])
@@ -156,7 +156,7 @@ def test_a_news_log_with_labels_behind_the_items() -> None:
     assert reasons == dict.fromkeys((2, 3), "explode: 'impressions' holds no items")
 
 
-def test_no_click_is_said_in_many_ways() -> None:
+def test_every_encoding_of_no_click_is_recognized() -> None:
     inside = ExplodeSpec({"item": "shown"}, positive_in="clicked")
     shown = [["a", "b"]] * 3
     rows, reasons = exploded(inside, shown=shown, clicked=pa.array([[], None, [None]]))
@@ -170,20 +170,20 @@ def test_no_click_is_said_in_many_ways() -> None:
     assert reasons == more == most == {}
 
 
-def test_an_item_shown_twice_is_two_examples_and_both_are_what_was_clicked() -> None:
+def test_clicked_item_shown_twice_gives_two_positive_examples() -> None:
     spec = ExplodeSpec({"item": "shown"}, positive_in="clicked")
     rows, _ = exploded(spec, shown=[["a", "b", "a"]], clicked=["a"])
     assert [(row["item"], row["label"]) for row in rows] == [("a", 1), ("b", 0), ("a", 1)]
 
 
-def test_ids_of_other_types_are_the_same_ids() -> None:
+def test_ids_match_across_column_types() -> None:
     spec = ExplodeSpec({"item": "shown"}, positive_in="clicked", separator=",")
     rows, reasons = exploded(spec, shown=["1,2", "3,x"], clicked=[[2], [3]])
     assert [row["label"] for row in rows] == [0, 1, 1, 0]
     assert not reasons
 
 
-def test_every_kind_of_record_that_cannot_be_used_has_one_reason() -> None:
+def test_each_kind_of_invalid_record_has_one_rejection_reason() -> None:
     spec = ExplodeSpec({"item": "shown", "price": "prices"}, positive_in="clicked", max_items=3)
     _, reasons = exploded(
         spec,
@@ -199,7 +199,7 @@ def test_every_kind_of_record_that_cannot_be_used_has_one_reason() -> None:
     }
 
 
-def test_what_is_not_text_costs_its_record_only() -> None:
+def test_non_text_value_rejects_only_its_record() -> None:
     spec = ExplodeSpec({"item": "shown"}, positive_in="clicked", separator="|")
     shown = pa.array([b"a|b", b"\xff|b", b"a|b", b"c"], pa.binary())
     clicked = pa.array([[b"a"], [b"b"], [b"b", b"\xff"], None], pa.list_(pa.binary()))
@@ -209,14 +209,14 @@ def test_what_is_not_text_costs_its_record_only() -> None:
     assert spec.sizes(pa.RecordBatch.from_pydict({"shown": shown})).tolist() == [2, 1, 2, 1]
 
 
-def test_a_list_that_is_spelled_as_missing_is_empty() -> None:
+def test_missing_value_marker_gives_an_empty_list() -> None:
     spec = ExplodeSpec({"item": "shown"}, positive_in="clicked", separator="|")
     rows, reasons = exploded(spec, shown=["a|b", "NULL", " "], clicked=["NULL", "", "a"])
     assert [row["label"] for row in rows] == [0, 0]
     assert set(reasons.values()) == {"explode: 'shown' holds no items"}
 
 
-def test_texts_of_a_record_are_not_copied_for_its_items() -> None:
+def test_record_strings_are_not_copied_per_item() -> None:
     spec = ExplodeSpec({"item": "shown"}, repeated=("page",))
     n = 10_000
     columns = pa.RecordBatch.from_pydict({"shown": [list(range(n))], "page": ["x" * n]})
@@ -226,7 +226,7 @@ def test_texts_of_a_record_are_not_copied_for_its_items() -> None:
     np.testing.assert_array_equal(found.records, np.zeros(n))
 
 
-def test_what_cannot_be_meant_is_rejected() -> None:
+def test_invalid_explode_spec_is_rejected() -> None:
     for fields, words in (
         ({"lists": {}}, "no list"),
         ({"separator": ""}, "empty"),

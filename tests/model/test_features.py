@@ -46,7 +46,7 @@ def fids(feature: Feature, column: Any, ts_us: int = 0) -> list[int]:
     return found
 
 
-def test_numeric_transforms_and_standardises() -> None:
+def test_numeric_feature_is_transformed_and_standardized() -> None:
     column = pa.array([0, 3, None])
     plain = extract(Numeric("n", "x", mean=1.0, scale=2.0, missing=1.0), column)
     assert plain.dense[:, 0].tolist() == [-0.5, 1.0, 0.0]
@@ -58,7 +58,7 @@ def test_numeric_transforms_and_standardises() -> None:
     assert root.dense[:, 0].tolist() == [3.0]
 
 
-def test_numeric_says_what_is_wrong_with_a_row() -> None:
+def test_numeric_feature_reports_why_a_row_is_invalid() -> None:
     column = pa.array(["1", "abc", "nan", "-inf", "", " 2 ", "-1", "1e300", "NA"])
     extracted = extract(Numeric("n", "x", "log1p"), column)
     missing = "feature 'n': 'x' is missing and has no default"
@@ -73,7 +73,7 @@ def test_numeric_says_what_is_wrong_with_a_row() -> None:
     assert not extracted.dense[list(extracted.rejections)].any()
 
 
-def test_a_number_that_would_spoil_a_gradient_costs_its_row() -> None:
+def test_number_that_would_corrupt_gradients_rejects_its_row() -> None:
     extracted = extract(Numeric("n", "x"), pa.array([1e38, 1.0, -1e13, 1e12, 1e300]))
     large = "feature 'n': 'x' is beyond 1e+12; scale it, or use log1p"
     assert reasons(extracted) == dict.fromkeys([0, 2, 4], large)
@@ -81,7 +81,7 @@ def test_a_number_that_would_spoil_a_gradient_costs_its_row() -> None:
 
 
 @pytest.mark.parametrize("transform", ["log1p", "sqrt"])
-def test_with_a_learned_scale_every_finite_number_keeps_its_place(transform: Transform) -> None:
+def test_learned_scale_preserves_the_order_of_all_finite_numbers(transform: Transform) -> None:
     column = pa.array([-1e300, -3.0, -2.0, -1.0, -0.9995, -0.9, -0.5, 0.0, 3.0, 1e300])
     extracted = extract(Numeric("n", "x", transform, normalised=True), column)
     found = extracted.dense[:, 0]
@@ -119,7 +119,7 @@ def test_nan_and_null_are_missing() -> None:
         *[("12%", 0.12), ("-3.5 %", -0.035)],
     ],
 )
-def test_a_number_is_read_as_people_write_it(text: str, number: float) -> None:
+def test_human_formatted_numbers_are_parsed(text: str, number: float) -> None:
     column = pa.array(["7", text, "8"])
     extracted = extract(Numeric("n", "x"), column)
     assert not extracted.rejections
@@ -127,7 +127,7 @@ def test_a_number_is_read_as_people_write_it(text: str, number: float) -> None:
 
 
 @pytest.mark.parametrize("text", ["1,234", "12,5", "(5)", "1 234", "1,234,567", "5-"])
-def test_a_number_with_two_readings_costs_its_row_and_says_how_to_write_it(text: str) -> None:
+def test_ambiguous_number_rejects_its_row_with_a_format_hint(text: str) -> None:
     found = reasons(extract(Numeric("n", "x"), pa.array(["7", text])))
     assert found.keys() == {1}
     assert "is a number with two readings, such as 1,234 or (5); write 1234" in found[1]
@@ -136,23 +136,23 @@ def test_a_number_with_two_readings_costs_its_row_and_says_how_to_write_it(text:
 @pytest.mark.parametrize(
     "text", ["5\u00b2", "\u00bd", "5-10", "2026-03-02", "0x1F", "<5", "$", "%", "1e"]
 )
-def test_what_is_no_number_is_none(text: str) -> None:
+def test_non_numeric_string_is_rejected(text: str) -> None:
     found = reasons(extract(Numeric("n", "x"), pa.array(["7", text])))
     assert found == {1: "feature 'n': 'x' is not a number"}
 
 
-def test_a_boolean_is_a_number_in_any_spelling() -> None:
+def test_boolean_in_any_spelling_is_parsed_as_a_number() -> None:
     for column in (pa.array([True, False]), pa.array(["True", "false"])):
         assert extract(Numeric("n", "x"), column).dense[:, 0].tolist() == [1.0, 0.0]
 
 
-def test_buckets_by_boundaries_hold_their_lower_edge() -> None:
+def test_buckets_include_their_lower_boundary() -> None:
     feature = Bucketised("b", "x", 3, boundaries=(0.0, 10.0))
     column = pa.array([-1.0, 0.0, 9.9, 10.0, None])
     assert fids(feature, column) == [fid(3, i) for i in (0, 1, 1, 2, None)]
 
 
-def test_criteo_buckets_keep_small_numbers_apart_from_logarithms() -> None:
+def test_criteo_buckets_of_small_and_large_numbers_do_not_collide() -> None:
     feature = Bucketised("b", "x", 3, buckets="criteo")
     values = [-2, 0, 1, 2, 3, 100]
     expected = [-2, 0, 1, 2, 4, int(math.log(100) ** 2) + 3]
@@ -165,14 +165,14 @@ def test_log2_buckets_keep_the_sign() -> None:
     assert fids(feature, pa.array(values)) == [fid(3, i) for i in (0, 1, 1, 2, 3, -2, 59)]
 
 
-def test_a_bucketised_feature_rejects_what_is_no_number() -> None:
+def test_bucketized_feature_rejects_non_numeric_values() -> None:
     feature = Bucketised("b", "x", 3, buckets="log2")
     extracted = extract(feature, pa.array(["x", "inf", "", "4"]))
     assert sorted(extracted.rejections) == [0, 1]
     assert extracted.columns["b"].fids[2:].tolist() == [fid(3, None), fid(3, 2)]
 
 
-def test_multi_valued_drops_empties_and_keeps_repeats() -> None:
+def test_multi_valued_feature_drops_empty_values_and_keeps_duplicates() -> None:
     split = MultiValued("m", "x", 2, separator="|")
     from_text = extract(split, pa.array(["a|b", "", None, "|b||b"])).columns["m"]
     lists = pa.array([["a", "b"], [], None, [None, "b", "", "b"]])
@@ -192,7 +192,7 @@ def test_multi_valued_drops_empties_and_keeps_repeats() -> None:
     assert nothing.offsets.tolist() == [0, 0, 0, 0]
 
 
-def test_a_scalar_is_a_list_of_one_and_text_in_a_list_is_split_too() -> None:
+def test_multi_valued_feature_wraps_scalars_and_splits_strings_in_lists() -> None:
     for column in (
         pa.array(["a|b", "c"]),
         pa.array([["a", "b"], ["c"]]),
@@ -206,7 +206,7 @@ def test_a_scalar_is_a_list_of_one_and_text_in_a_list_is_split_too() -> None:
     assert fids(MultiValued("m", "x", 2), pa.array(["a|b"])) == [fid(2, "a|b")]
 
 
-def test_a_list_of_one_is_its_value_and_several_are_that_rows_fault() -> None:
+def test_single_valued_feature_unwraps_one_value_and_rejects_several() -> None:
     several = pa.array([["a"], ["a", "b"], [], None])
     extracted = extract(Categorical("c", "x", 1), several)
     assert reasons(extracted) == {
@@ -217,7 +217,7 @@ def test_a_list_of_one_is_its_value_and_several_are_that_rows_fault() -> None:
     assert extract(Numeric("n", "x"), pa.array([[2.5]])).dense.tolist() == [[2.5]]
 
 
-def test_a_list_of_key_and_value_leads_to_its_keys() -> None:
+def test_key_value_list_error_suggests_selecting_a_key() -> None:
     entries = [{"key": "page", "value": "/a"}, {"key": "price", "value": "3"}]
     for column in (pa.array([entries]), pa.array([[str(entry) for entry in entries]])):
         found = reasons(extract(Categorical("c", "x", 1), column))
@@ -231,7 +231,7 @@ def test_a_list_of_key_and_value_leads_to_its_keys() -> None:
     assert "of a list of key and value name the key, as sent.KEY" in found[0]
 
 
-def test_bytes_that_are_no_text_cost_their_row() -> None:
+def test_undecodable_bytes_reject_their_row() -> None:
     column = pa.array([b"a", b"\xff", None])
     for feature in (Categorical("c", "x", 1), MultiValued("c", "x", 1)):
         extracted = extract(feature, column)
@@ -241,7 +241,7 @@ def test_bytes_that_are_no_text_cost_their_row() -> None:
         assert extracted.columns["c"].fids[0] == fid(1, "a")
 
 
-def test_texts_that_mean_missing_can_be_chosen() -> None:
+def test_missing_value_markers_are_configurable() -> None:
     column = pa.array(["NA", "null", "-1", "7", "-1.0"])
     numbers = pa.array([-1, 7])
     features = (Categorical("c", "x", 1), Numeric("n", "x", missing=0.5))
@@ -260,7 +260,7 @@ def test_texts_that_mean_missing_can_be_chosen() -> None:
     assert chosen.fingerprint() != FeatureSpec(features).fingerprint()
 
 
-def test_time_features_know_monday_and_the_offset() -> None:
+def test_time_features_start_the_week_on_monday_and_apply_the_offset() -> None:
     monday_23h = 1_704_150_000_000_000  # 2024-01-01 23:00 UTC
     assert fids(HourOfDay("h", 1), pa.array([1]), monday_23h) == [fid(1, 23)]
     assert fids(DayOfWeek("d", 1), pa.array([1]), monday_23h) == [fid(1, 0)]
@@ -296,12 +296,12 @@ def test_a_cross_has_an_id_for_each_value_of_a_multi_valued_member() -> None:
     assert [f.pooling for f in spec.layout.fields] == [None, "sum", "mean"]
 
 
-def test_a_missing_column_is_named() -> None:
+def test_missing_column_is_reported_by_name() -> None:
     with pytest.raises(FeatureError, match=r"feature 'c': column 'y' is missing; the data has x"):
         extract(Categorical("c", "y", 1), pa.array([1]))
 
 
-def test_specifications_that_cannot_work_are_rejected() -> None:
+def test_invalid_feature_specs_are_rejected() -> None:
     a = Categorical("a", "x", 1)
     rejected: list[tuple[str, Any]] = [
         ("two features", lambda: FeatureSpec((a, Categorical("a", "y", 2)))),
@@ -335,7 +335,7 @@ def test_the_fingerprint_changes_with_any_setting_and_only_then() -> None:
     assert len({spec().fingerprint(), spec(2).fingerprint(), spec(1, 2.0).fingerprint()}) == 3
 
 
-def test_a_specification_lists_what_it_needs() -> None:
+def test_feature_spec_lists_its_columns_tables_and_slots() -> None:
     spec = FeatureSpec(
         (
             Categorical("a", "x", 1, "small"),
@@ -350,7 +350,7 @@ def test_a_specification_lists_what_it_needs() -> None:
     assert spec.dense_width == 1
 
 
-def test_a_computed_column_is_given_a_shared_text_for_each_row_but_once_in_memory() -> None:
+def test_computed_column_gets_a_shared_string_per_row_without_copies() -> None:
     given: list[list[str]] = []
 
     def joined(prices: np.ndarray, texts: list[str]) -> list[float]:

@@ -32,7 +32,7 @@ SHOWN = us("2026-03-01T10:20:30.5")
         ("2026-02-28", None, None),
     ],
 )
-def test_a_time_that_was_rounded_below_its_event_is_rounded_up(known, zone, arrives):
+def test_label_time_truncated_to_before_its_event_is_rounded_up(known, zone, arrives):
     delay = LabelDelay(None, EventTimeSpec("known", zone=zone))
     found, reasons = delay.arrivals(pa.record_batch({"known": [known]}), SHOWN)
     assert bool(reasons) == (arrives is None)
@@ -40,7 +40,7 @@ def test_a_time_that_was_rounded_below_its_event_is_rounded_up(known, zone, arri
 
 
 @pytest.mark.parametrize("marker", [-1, 0, "never", "1970-01-01", "2099-12-31", "9999-12-31"])
-def test_a_missing_marker_waits_for_the_delay(marker):
+def test_missing_label_time_falls_back_to_the_fixed_delay(marker):
     keys = EventTimeSpec("known"), MissingTexts((str(marker),), ())
     columns = pa.record_batch({"known": [marker]})
     assert LabelDelay(7, *keys).arrivals(columns, SHOWN) == (SHOWN + 7, {})

@@ -32,7 +32,7 @@ def limited(labels, size=256):
     return np.concatenate(found)
 
 
-def test_outliers_become_the_nearest_other_label():
+def test_outliers_are_clipped_to_the_nearest_other_label():
     labels = np.arange(1_000.0) % 10
     labels[[3, 500, 501]] = 1e9, -1e9, 1e5
     found = limited(labels)
@@ -41,7 +41,7 @@ def test_outliers_become_the_nearest_other_label():
 
 
 @pytest.mark.parametrize("size", [1, 5, 256])
-def test_normal_labels_are_not_limited(size):
+def test_normal_labels_are_not_clipped(size):
     for seed in range(10):
         labels = np.random.default_rng(seed).normal(50, 3, 300).astype(np.float32)
         assert (limited(labels, size) == labels).all()

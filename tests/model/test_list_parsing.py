@@ -50,14 +50,14 @@ def ids(column: Any, separator: str | None = ",") -> list[int]:
         ),
     ],
 )
-def test_a_list_in_a_cell_has_the_ids_of_the_list_that_a_request_sends(text: str) -> None:
+def test_list_in_a_cell_and_list_in_a_request_give_the_same_ids(text: str) -> None:
     assert ids(pa.array([text])) == ids(pa.array([TAGS]), None)
 
 
 @pytest.mark.parametrize(
     "text", ["[1, 2]", "[1 2]", "[1. 2.]", "{1,2}", "(1, 2)", "[np.int64(1), 2.0]"]
 )
-def test_numbers_in_a_list_are_the_ids_of_these_numbers(text: str) -> None:
+def test_numbers_in_a_list_get_the_same_ids_as_scalar_numbers(text: str) -> None:
     assert ids(pa.array([text])) == ids(pa.array([[1, 2]]), None)
 
 
@@ -71,7 +71,7 @@ def test_an_empty_list_has_no_ids(text: str) -> None:
 @pytest.mark.parametrize(
     "text", ["[HD] film", "(none)", "(5)", "[sale]|[new]", "a [b]", "{x} of {y}", "5", "New York"]
 )
-def test_a_text_that_is_no_list_is_itself(text: str) -> None:
+def test_non_list_string_is_left_unchanged(text: str) -> None:
     assert listed(text, None) == (text,)
     assert ids(pa.array([text]), None) == ids(pa.array([text, "x"]), None)[:1]
 
@@ -79,7 +79,7 @@ def test_a_text_that_is_no_list_is_itself(text: str) -> None:
 @pytest.mark.parametrize(
     "text", ["['light', 'on sa", "['a' 'b' ... 'z']", "[1, 2, ..., 9]", '{"a": 1, "b": 2}']
 )
-def test_a_list_that_was_cut_short_costs_its_record(text: str) -> None:
+def test_truncated_list_rejects_its_record(text: str) -> None:
     found = extracted(pa.array(["light", text, None]))
     [(row, rejection)] = found.rejections.items()
     assert (row, rejection.problem) == (1, "is a list that was cut short, or an object")
@@ -91,12 +91,12 @@ def test_a_list_that_was_cut_short_costs_its_record(text: str) -> None:
         min_size=1,
     )
 )
-def test_any_texts_come_back_from_how_json_and_python_write_them(texts: list[str]) -> None:
+def test_json_and_python_string_lists_round_trip(texts: list[str]) -> None:
     for written in (json.dumps(texts), json.dumps(texts, ensure_ascii=False), str(texts)):
         assert listed(written, None) == texts
 
 
-def test_explode_takes_the_items_of_such_lists() -> None:
+def test_explode_accepts_lists_encoded_as_strings() -> None:
     spec = ExplodeSpec({"item": "shown"}, separator=",", positive_in="clicked")
     shown = [str(TAGS), json.dumps(TAGS), "{light,on sale}", "light, on sale"]
     batch = pa.RecordBatch.from_pydict(

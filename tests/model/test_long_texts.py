@@ -12,16 +12,16 @@ LONG = 300_000
 
 
 @pytest.mark.parametrize("text", ["9" * LONG + "x", "1" + ",234" * LONG + "x", "٣" * LONG + "x"])
-def test_it_is_no_number(text: str) -> None:
+def test_long_non_numeric_string_is_not_parsed_as_a_number(text: str) -> None:
     assert number_written(text) is None
     assert not is_ambiguous_number(text)
 
 
-def test_a_long_number_is_one() -> None:
+def test_long_digit_string_is_parsed_as_a_number() -> None:
     assert number_written("1" + "٠" * 300) == 1e300
     assert number_written("9" * LONG + ".0") == float("inf")
 
 
-def test_a_list_that_breaks_off_in_one_is_no_list() -> None:
+def test_list_with_a_long_malformed_number_is_not_parsed_as_numeric() -> None:
     found = parts_of(pa.array([f"[{'9' * LONG}x]"]), None)
     assert found is None or found.lists.values.to_pylist() != [float("inf")]

@@ -34,7 +34,7 @@ def test_sigmoid_minus_label_is_the_derivative_of_the_logistic_loss() -> None:
         np.testing.assert_allclose(sigmoid(LOGITS) - np.float32(label), slope, atol=1e-6)
 
 
-def test_by_weights_the_slope_vanishes_at_the_rate_without_fake_negatives() -> None:
+def test_fake_negative_weighted_gradient_is_zero_at_the_true_rate() -> None:
     """Of 1 + p examples, p are positive: the expected gradient at p is zero, and its sign is right around it."""
     loss = LOSSES["fake_negative_weighted"]
     for p in (0.01, 0.2, 0.6):
@@ -50,7 +50,7 @@ def test_by_weights_the_slope_vanishes_at_the_rate_without_fake_negatives() -> N
         assert abs(loss.base_logit(p / (1 + p)) - logits[1]) < 1e-5
 
 
-def test_calibration_predicts_the_odds_and_never_more_than_one() -> None:
+def test_fake_negative_calibration_predicts_the_odds_capped_at_one() -> None:
     loss = LOSSES["fake_negative_calibration"]
     share = np.float32(0.2 / 1.2)
     logits = np.array([np.log(share / (1 - share)), 0, 50], np.float32)
@@ -66,7 +66,7 @@ LIKELIHOODS: Mapping[str, Callable[[F64, F64], F64]] = {
 
 
 @pytest.mark.parametrize("name", LIKELIHOODS)
-def test_errors_are_the_slope_of_the_likelihood(name: str) -> None:
+def test_errors_equal_the_gradient_of_the_likelihood(name: str) -> None:
     loss, of = LOSSES[name], LIKELIHOODS[name]
     z = np.linspace(-3, 4, 15)
     logits = z.astype(np.float32)
@@ -78,7 +78,7 @@ def test_errors_are_the_slope_of_the_likelihood(name: str) -> None:
 
 
 @pytest.mark.parametrize("name", ["weighted_logistic", "poisson", "squared"])
-def test_of_nothing_known_but_the_labels_their_mean_is_predicted(name: str) -> None:
+def test_zero_score_predicts_the_mean_label(name: str) -> None:
     """And of nothing at all nothing is learned: the scale is unknown."""
     loss = LOSSES[name]
     labels = np.array([1, 2, 6], np.float32)
@@ -91,7 +91,7 @@ def test_of_nothing_known_but_the_labels_their_mean_is_predicted(name: str) -> N
     assert loss.by_score(np.ones(1, np.float32), known) > 0
 
 
-def test_an_absurd_label_leaves_what_is_known_of_all_within_what_shards_take() -> None:
+def test_extreme_label_keeps_label_statistics_within_push_limits() -> None:
     for loss in LOSSES.values():
         if loss.of_numbers:
             labels = np.ones(256, np.float32)

@@ -18,7 +18,7 @@ from trilith.model.models import build_model
 
 @pytest.mark.parametrize("layout", LAYOUTS)
 @pytest.mark.parametrize("model", MODELS)
-def test_logits_are_those_of_the_reference(model: str, layout: str) -> None:
+def test_logits_match_the_reference(model: str, layout: str) -> None:
     built, inputs, reference = case(model, layout)
     expected = reference.logits(reference.parameters())
     logits = built.forward(inputs)
@@ -28,7 +28,7 @@ def test_logits_are_those_of_the_reference(model: str, layout: str) -> None:
 
 @pytest.mark.parametrize("layout", LAYOUTS)
 @pytest.mark.parametrize("model", MODELS)
-def test_gradients_are_the_central_differences_of_the_reference(model: str, layout: str) -> None:
+def test_gradients_match_central_differences_of_the_reference(model: str, layout: str) -> None:
     built, inputs, reference = case(model, layout)
     size = inputs.batch.size
     dlogits = np.random.default_rng(8).normal(size=size).astype(np.float32)
@@ -55,7 +55,7 @@ def test_gradients_are_the_central_differences_of_the_reference(model: str, layo
 
 
 @pytest.mark.parametrize("layout", LAYOUTS)
-def test_deepfm_learns_the_same_in_one_batch_as_in_its_parts(layout: str) -> None:
+def test_deepfm_gradients_match_between_whole_and_split_batches(layout: str) -> None:
     """In a batch of 600 each row is multiplied once; in parts of 60 no two examples share anything."""
     deep, inputs, reference = case("deepfm", layout, size=600)
     dlogits = np.random.default_rng(8).normal(size=600).astype(np.float32)
@@ -80,7 +80,7 @@ def test_deepfm_learns_the_same_in_one_batch_as_in_its_parts(layout: str) -> Non
 
 
 @pytest.mark.parametrize("layout", LAYOUTS)
-def test_deepfm_is_a_factorisation_machine_and_what_its_layers_add(layout: str) -> None:
+def test_deepfm_equals_a_factorization_machine_plus_its_layers(layout: str) -> None:
     """In logits and in gradients, over the same rows: so the machine can learn by itself."""
     deep, inputs, _ = case("deepfm", layout)
     assert isinstance(deep, LayeredModel)
@@ -99,14 +99,14 @@ def test_deepfm_is_a_factorisation_machine_and_what_its_layers_add(layout: str) 
         np.testing.assert_allclose(found, gradient, rtol=1e-4, atol=1e-5, err_msg=name)
 
 
-def test_deepfm_begins_as_its_factorisation_machine() -> None:
+def test_untrained_deepfm_equals_its_factorization_machine() -> None:
     shapes = build_model("deepfm", LAYOUTS["single"]).dense_shapes()
     assert shapes["mlp.out.weight"].init_scale is None
 
 
 @pytest.mark.parametrize("layout", LAYOUTS)
 @pytest.mark.parametrize("model", MODELS)
-def test_a_batch_of_one_is_a_row_of_a_batch_of_many(model: str, layout: str) -> None:
+def test_single_example_result_matches_its_row_in_a_batch(model: str, layout: str) -> None:
     built, inputs, _ = case(model, layout)
     together = built.forward(inputs)
     for i in range(inputs.batch.size):
@@ -115,7 +115,7 @@ def test_a_batch_of_one_is_a_row_of_a_batch_of_many(model: str, layout: str) -> 
 
 
 @pytest.mark.parametrize("model", MODELS)
-def test_the_same_batch_gives_the_same_bits(model: str) -> None:
+def test_same_batch_gives_bit_identical_results(model: str) -> None:
     built, inputs, _ = case(model, "pooled", size=50)
     again, _, _ = case(model, "pooled")
     dlogits = np.linspace(-1, 1, 50, dtype=np.float32)
@@ -143,14 +143,14 @@ def test_gradients_do_not_change_when_the_model_is_used_again(model: str) -> Non
 
 
 @pytest.mark.parametrize("model", MODELS)
-def test_an_empty_batch_gives_nothing_and_gradients_of_zero(model: str) -> None:
+def test_empty_batch_gives_no_logits_and_zero_gradients(model: str) -> None:
     built, inputs, _ = case(model, "pooled", size=0)
     assert built.forward(inputs).shape == (0,)
     gradients = built.backward(np.zeros(0, np.float32))
     assert all(not g.any() for g in gradients.dense.values())
 
 
-def test_counting_has_a_gradient_of_minus_one_for_every_occurrence() -> None:
+def test_counting_model_has_gradient_minus_one_per_occurrence() -> None:
     layout = LAYOUTS["pooled"]
     model = build_model("counting", layout)
     batch = example_batch(np.random.default_rng(3), layout, 20)
@@ -162,7 +162,7 @@ def test_counting_has_a_gradient_of_minus_one_for_every_occurrence() -> None:
         assert grad.tolist() == [-float(np.count_nonzero(everything == fid))]
 
 
-def test_backward_needs_a_forward_of_its_own() -> None:
+def test_each_backward_pass_requires_a_new_forward_pass() -> None:
     built, inputs, _ = case("fm", "single")
     with pytest.raises(BackwardBeforeForwardError):
         built.backward(np.zeros(9, np.float32))
@@ -173,13 +173,13 @@ def test_backward_needs_a_forward_of_its_own() -> None:
 
 
 @pytest.mark.parametrize("model", MODELS)
-def test_leading_zeros_lie_within_a_row(model: str) -> None:
+def test_leading_zeros_do_not_exceed_the_row_width(model: str) -> None:
     built, _, _ = case(model, "single")
     assert 0 <= built.leading_zeros <= built.row_width
 
 
 @pytest.mark.parametrize("kind", KINDS)
-def test_a_kind_of_model_is_what_it_says(kind: str) -> None:
+def test_model_kind_flags_match_the_built_model(kind: str) -> None:
     says, layout = KINDS[kind], LAYOUTS["single"]
     options = {"module": "tests.model.modules:Everything"} if kind == "torch" else {}
     if kind == "recommender":
@@ -193,7 +193,7 @@ def test_a_kind_of_model_is_what_it_says(kind: str) -> None:
         build_model(kind, layout, options, heads=["click", "buy"])
 
 
-def test_unknown_kinds_and_options_are_named() -> None:
+def test_unknown_model_kinds_and_options_are_reported_by_name() -> None:
     layout = LAYOUTS["single"]
     with pytest.raises(
         UnknownModelError, match="unknown model 'gbdt'; the available models are logistic, fm"

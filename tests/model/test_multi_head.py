@@ -74,7 +74,7 @@ def reference(p: Params, layout: str, inputs: Inputs, experts: int | None) -> F6
 
 @pytest.mark.parametrize("experts", [None, 3])
 @pytest.mark.parametrize("layout", LAYOUTS)
-def test_logits_and_gradients_are_those_of_the_reference(layout: str, experts: int | None) -> None:
+def test_logits_and_gradients_match_the_reference(layout: str, experts: int | None) -> None:
     built, inputs = case(layout, experts)
     parameters: Params = {f"rows/{t}": v.astype(np.float64) for t, v in inputs.rows.items()}
     parameters |= {f"dense/{n}": v.astype(np.float64) for n, v in inputs.dense.items()}
@@ -99,7 +99,7 @@ def test_logits_and_gradients_are_those_of_the_reference(layout: str, experts: i
 
 
 @pytest.mark.parametrize("experts", [None, 3])
-def test_a_head_without_errors_is_not_touched_and_has_no_share_in_what_is(
+def test_head_with_zero_error_gets_no_gradient_and_affects_no_other_head(
     experts: int | None,
 ) -> None:
     built, inputs = case("pooled", experts)
@@ -119,7 +119,7 @@ def test_a_head_without_errors_is_not_touched_and_has_no_share_in_what_is(
 
 
 @pytest.mark.parametrize("experts", [None, 3])
-def test_heads_with_the_same_weights_and_errors_learn_the_same(experts: int | None) -> None:
+def test_heads_with_equal_weights_and_errors_get_equal_updates(experts: int | None) -> None:
     built, inputs = case("single", experts)
     rows = {table: found.copy() for table, found in inputs.rows.items()}
     for weights in rows.values():
@@ -137,7 +137,7 @@ def test_heads_with_the_same_weights_and_errors_learn_the_same(experts: int | No
     assert found.rows["t"][:, 0].tobytes() == found.rows["t"][:, 1].tobytes()
 
 
-def test_only_deepfm_has_several_heads_and_only_they_have_experts() -> None:
+def test_multiple_heads_require_deepfm_and_experts_require_multiple_heads() -> None:
     with pytest.raises(ModelOptionsError, match="use deepfm for several labels"):
         build_model("fm", LAYOUTS["single"], {}, HEADS)
     with pytest.raises(ModelOptionsError, match="`experts` requires several labels"):

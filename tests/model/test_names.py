@@ -28,7 +28,7 @@ SPELLINGS = [
 WORDS = ["True", "TRUE", "true", "False", "FALSE", "Truer", "anna", "e.e", "1.2.3", "é"]
 
 
-def test_an_id_has_the_text_of_its_canonical_form() -> None:
+def test_id_name_is_its_canonical_string() -> None:
     """As canonical_text() has it, which is asked only where the text may be another's."""
     feature = Categorical("user", "user", 3)
     for text in (*SPELLINGS, *WORDS):
@@ -38,7 +38,7 @@ def test_an_id_has_the_text_of_its_canonical_form() -> None:
         assert found.texts.tolist() == [canonical_text(text).encode()]
 
 
-def test_features_that_share_a_slot_share_texts() -> None:
+def test_features_that_share_a_slot_share_id_names() -> None:
     features: list[Categorical | MultiValued]
     features = [Categorical("clicked", "clicked", 3), MultiValued("shown", "shown", 3, "|")]
     columns = pa.RecordBatch.from_pydict({"clicked": [5, 6], "shown": ["6|a", "b|"]})

@@ -72,7 +72,7 @@ def test_a_monotonic_function_of_a_normal_variable_gets_its_z_score(
     np.testing.assert_allclose(scores_of(made(z))[inner], z[inner], atol=0.12)
 
 
-def test_outliers_change_nobody_elses_score() -> None:
+def test_outliers_do_not_change_the_scores_of_other_values() -> None:
     z = normal()
     spoilt = z.copy()
     spoilt[::997] = 1e12
@@ -84,12 +84,12 @@ def test_outliers_change_nobody_elses_score() -> None:
 
 @settings(deadline=None, max_examples=20)
 @given(seed=st.integers(0, 100), factor=st.sampled_from([0.01, 100.0]))
-def test_the_unit_does_not_matter(seed: int, factor: float) -> None:
+def test_scores_are_scale_invariant(seed: int, factor: float) -> None:
     x = np.exp(normal(seed, 2_000))
     np.testing.assert_allclose(scores_of(x * factor), scores_of(x), atol=1e-3)
 
 
-def test_a_column_that_is_mostly_zero_tells_the_rest_apart() -> None:
+def test_mostly_zero_column_distinguishes_its_nonzero_values() -> None:
     x = np.where(np.arange(10_000) % 20 == 0, 5.0, 0.0)
     found = scores_of(x, 500)
     assert len(set(found.round(3).tolist())) == 2
@@ -115,7 +115,7 @@ def test_a_column_without_quantiles_is_scored_by_its_own_batch() -> None:
     assert not found[:, 2].any()
 
 
-def test_a_missing_number_is_in_the_middle_and_teaches_nothing() -> None:
+def test_missing_value_scores_zero_and_does_not_update_quantiles() -> None:
     x = normal(3, 256).astype(np.float32)
     dense = np.stack([x, x], axis=1)
     gaps = dense.copy()
@@ -127,7 +127,7 @@ def test_a_missing_number_is_in_the_middle_and_teaches_nothing() -> None:
     np.testing.assert_array_equal(store.values()[QUANTILES], other.values()[QUANTILES])
 
 
-def test_other_columns_stay_as_they_are() -> None:
+def test_other_columns_are_unchanged() -> None:
     dense = np.ones((10, 2), np.float32) * 7
     normaliser, store = learned([dense])
     assert (normaliser.apply(dense, store.values(), None)[:, 1] == 7).all()

@@ -38,7 +38,7 @@ def test_values_keep_their_bits_through_slices_and_nulls():
     assert found.tobytes() == values[[2, 3, 0]].tobytes()
 
 
-def test_a_model_reads_what_it_shares_with_any_layout_and_with_named_columns():
+def test_model_reads_its_statistics_from_any_packed_layout_or_named_columns():
     released = pa.record_batch({"item": [1], B.name: [7.0], C.name: [8.0]})
     batches = logged([A, B], [[1, 2]]), logged([C, A], [[3, 4]]), released, logged([C], [[5]])
     found = extracted((A, B), *batches)
@@ -46,7 +46,7 @@ def test_a_model_reads_what_it_shares_with_any_layout_and_with_named_columns():
     np.testing.assert_array_equal(found.dense, [[1, 2], [4, NAN], [NAN, 7], [NAN, NAN]])
 
 
-def test_a_model_prefers_its_own_column_to_that_of_another_served_model():
+def test_model_prefers_its_own_column_over_another_served_models():
     other = {packed_name([B.name, C.name]): pack(np.array([[8, 9]], np.float32))}
     assert extracted((A, B), logged([A, B], [[1, 2]], **other)).dense.tolist() == [[1, 2]]
 

@@ -38,7 +38,7 @@ def batch_of(devices: list[int], labels: np.ndarray | None = None) -> Batch:
     return Batch(size, columns, np.zeros((size, 0), np.float32), np.zeros(size, np.int64), labels)
 
 
-def test_a_segment_keeps_its_state_when_other_segments_change() -> None:
+def test_segment_keeps_its_state_when_other_segments_change() -> None:
     """Segments are matched by value, because their indexes change."""
 
     def shard(*fids: int) -> ShardSpec:
@@ -98,7 +98,7 @@ def test_each_segment_is_calibrated(sampling: NegativeSampling | None) -> None:
 
 
 @pytest.mark.parametrize("devices", [[PHONE] * 3, [PHONE, WEB, OTHER]])
-def test_candidates_are_scaled_as_examples_are(devices: list[int]) -> None:
+def test_candidates_are_scaled_like_examples(devices: list[int]) -> None:
     """The candidates either share one segment or have different ones."""
     rng = np.random.default_rng(2)
     model = pipeline_of(

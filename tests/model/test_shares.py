@@ -7,7 +7,7 @@ import numpy as np
 from trilith.model.kernels.shares import add_shares, sum_shares
 
 
-def test_shares_are_added_to_the_examples_that_have_the_row_and_summed_back() -> None:
+def test_add_shares_and_sum_shares_match_numpy() -> None:
     rng = np.random.default_rng(5)
     for fields, n, u, width in ((1, 1, 1, 1), (3, 40, 7, 16), (2, 33, 5, 37)):
         shares = rng.normal(size=(u, width)).astype(np.float32)

@@ -24,7 +24,7 @@ def gradients(backward, n, width, units, share):
 
 @pytest.mark.parametrize("share", [0.0, 0.15, 1.0])
 @pytest.mark.parametrize("shape", [(2, 64, 2), (240, 128, 37), (301, 256, 128)])
-def test_the_gradients_are_right_for_any_share_of_active_units(shape, share):
+def test_gradients_are_correct_for_any_fraction_of_active_units(shape, share):
     gradients(mlp._sparse_backward, *shape, share)
 
 

@@ -42,7 +42,7 @@ def rate_of_a_new_id(minute: tuple[int, int], hour: tuple[int, int]) -> float:
     return float(examples.dense[0, 0])
 
 
-def test_a_new_id_has_the_usual_rate_also_after_more_views_than_a_row_can_tell() -> None:
+def test_new_id_gets_the_base_rate_even_after_counts_saturate() -> None:
     usual = rate_of_a_new_id((10_000, 1_000), (100_000, 10_000))
     full = rate_of_a_new_id((10_000, 1_000), (int(MOST_COUNT), int(MOST_COUNT) // 2))
     assert full == pytest.approx(usual, abs=0.01)

@@ -62,20 +62,20 @@ def read(texts: list[str], form: str, zone: str | None = None) -> list[str]:
         max_size=5,
     ),
 )
-def test_a_pattern_means_what_it_means_to_python(form: str, moments: list[datetime]) -> None:
+def test_time_patterns_match_python_strptime(form: str, moments: list[datetime]) -> None:
     texts = [moment.strftime(form) for moment in moments]
     wanted = [datetime.strptime(text, form).replace(tzinfo=UTC) for text in texts]
     found = TimePattern(form).read(pa.array(texts)).tolist()
     assert found == [(when - EPOCH) // timedelta(microseconds=1) for when in wanted]
 
 
-def test_a_day_that_a_month_does_not_have_is_no_time() -> None:
+def test_nonexistent_day_of_month_is_invalid() -> None:
     texts = ["31/04/2024", "29/02/2023", "29/02/2024", "30/04/2024 "]
     bad = "is not a time from 1970 to 2106 as %d/%m/%Y"
     assert read(texts, "%d/%m/%Y") == [bad, bad, "2024-02-29 00:00:00", "2024-04-30 00:00:00"]
 
 
-def test_the_name_of_a_zone_is_heeded() -> None:
+def test_time_zone_name_is_applied() -> None:
     names = ["EDT", "UTC", "GMT+2", "Europe/Berlin", "+0530"]
     texts = [f"03/14/2024 05:00:00 {name}" for name in names]
     hours = ["09:00", "05:00", "03:00", "04:00"]
@@ -90,7 +90,7 @@ def test_the_name_of_a_zone_is_heeded() -> None:
 
 
 @pytest.mark.parametrize("form", ["%m/%d/%Y %H:%M:%S %Z", "auto"])
-def test_a_zone_of_several_meanings_is_rejected_unless_a_setting_tells_it(form: str) -> None:
+def test_ambiguous_time_zone_is_rejected_unless_configured(form: str) -> None:
     text = ["03/14/2024 05:00:00 IST" if "%" in form else "2024-03-14 05:00:00 IST"]
     [reported] = read(text, form)
     assert "no one meaning: set event_time.zone" in reported
@@ -98,7 +98,7 @@ def test_a_zone_of_several_meanings_is_rejected_unless_a_setting_tells_it(form: 
     assert read(text, form, "Asia/Jerusalem") == ["2024-03-14 03:00:00"]
 
 
-def test_a_number_may_lack_the_zeros_before_it() -> None:
+def test_leading_zeros_are_optional() -> None:
     assert read(["5010203"], "%y%m%d%H") == ["2005-01-02 03:00:00"]
 
 
@@ -111,6 +111,6 @@ def test_a_number_may_lack_the_zeros_before_it() -> None:
         ("%Y-%m-%Y", "twice"),
     ],
 )
-def test_a_pattern_that_leaves_the_time_open_is_rejected(form: str, reported: str) -> None:
+def test_incomplete_time_pattern_is_rejected(form: str, reported: str) -> None:
     with pytest.raises(FeatureError, match=reported):
         EventTimeSpec("t", form)

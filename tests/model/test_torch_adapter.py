@@ -40,7 +40,7 @@ def a_module(outputs: int = 1) -> Any:
 
 
 @needs_torch
-def test_gradients_are_central_differences_of_the_modules_logits() -> None:
+def test_gradients_match_central_differences_of_the_module_logits() -> None:
     model = TorchModel(LAYOUT, 4, a_module(), init_scale=0.3)
     batch = example_batch(np.random.default_rng(1), LAYOUT, 6)
     inputs = random_inputs(np.random.default_rng(2), model, LAYOUT, batch)
@@ -67,7 +67,7 @@ def test_gradients_are_central_differences_of_the_modules_logits() -> None:
 
 
 @needs_torch
-def test_parameters_are_the_dense_variables() -> None:
+def test_module_parameters_become_dense_variables() -> None:
     shapes = TorchModel(LAYOUT, 4, a_module(), init_scale=0.3).dense_shapes()
     assert {name: s.shape for name, s in shapes.items()} == {
         "unused": (3,),
@@ -92,7 +92,7 @@ def test_modules_with_buffers_or_a_wrong_output_are_rejected() -> None:
         model.forward(inputs)
 
 
-def test_without_torch_the_error_says_what_to_install(monkeypatch) -> None:
+def test_missing_torch_error_has_install_instructions(monkeypatch) -> None:
     monkeypatch.setitem(sys.modules, "torch", None)
     with pytest.raises(MissingExtraError, match=r"install Trilith with the 'torch' extra"):
         TorchModel(LAYOUT, 4, None, init_scale=0.3)

@@ -32,7 +32,7 @@ SECOND_US = 1_000_000
     name=st.sampled_from(ZONES),
     times_s=st.lists(st.integers(0, (1 << 32) - 1), min_size=1, max_size=20),
 )
-def test_clocks_show_what_python_says(name: str, times_s: list[int]) -> None:
+def test_local_time_conversion_matches_zoneinfo(name: str, times_s: list[int]) -> None:
     zone, there = zone_named(name), ZoneInfo(name)
     local = [datetime.fromtimestamp(time, there).replace(tzinfo=None) for time in times_s]
     seconds = [round((when - datetime(1970, 1, 1)).total_seconds()) for when in local]  # noqa: DTZ001
@@ -51,7 +51,7 @@ def ids(feature: HourOfDay | DayOfWeek, *moments: str) -> list[int]:
     return [int(fid) & 0xFFFF for fid in feature.extract(rows, {}).fids]
 
 
-def test_seven_o_clock_in_berlin_is_seven_in_summer_as_well() -> None:
+def test_local_hour_accounts_for_daylight_saving_time() -> None:
     moments = ("2024-01-15T06:30Z", "2024-07-15T05:30Z")
     [winter, summer] = ids(HourOfDay("hour", 1, zone="Europe/Berlin"), *moments)
     assert winter == summer
@@ -72,7 +72,7 @@ def test_seven_o_clock_in_berlin_is_seven_in_summer_as_well() -> None:
         pa.array([datetime(2024, 7, 15, 5, 30, tzinfo=UTC)], pa.timestamp("ms", "UTC")),
     ],
 )
-def test_times_that_name_no_zone_are_those_of_the_setting(column: Any) -> None:
+def test_naive_times_use_the_configured_time_zone(column: Any) -> None:
     rows = InputRows(pa.RecordBatch.from_pydict({"t": column}), np.empty(0, np.int64))
     [time] = EventTimeSpec("t", zone="Europe/Berlin").extract(rows).tolist()
     assert datetime(1970, 1, 1, tzinfo=UTC) + timedelta(microseconds=time) == datetime(
@@ -80,7 +80,7 @@ def test_times_that_name_no_zone_are_those_of_the_setting(column: Any) -> None:
     )
 
 
-def test_an_unknown_zone_is_rejected_with_the_name_that_is_meant() -> None:
+def test_unknown_time_zone_is_rejected_with_a_suggestion() -> None:
     with pytest.raises(FeatureError, match="did you mean Europe/Berlin"):
         HourOfDay("hour", 1, zone="Europe/Berln")
     with pytest.raises(FeatureError, match="unknown time zone"):

@@ -98,14 +98,14 @@ def test_large_counts_give_precise_rates_in_any_order_and_unit(shown, unit, shuf
     assert error_of(fitted(log, shuffle=shuffle)[0], rates) < 0.04
 
 
-def test_a_bandit_learns_from_four_rows_and_a_model_that_cannot_warns():
+def test_bandit_learns_from_four_aggregated_rows_and_other_models_warn():
     log = {"ad": [0, 0, 1, 1], "site": [0] * 4, "y": [1, 0, 1, 0], "n": [1000, 9000, 5000, 5000]}
     assert fitted(log, **BANDIT)[0].predict(log)[::2] == pytest.approx([0.1, 0.5], abs=0.02)
     assert "so few rows" in fitted(log, kind="dcn")[1]
     assert "uses only their ratios" in fitted(log, pairs="auto")[1]
 
 
-def test_rates_are_learned_from_their_impressions_and_never_leak_into_the_metrics():
+def test_rates_are_learned_from_impressions_and_never_leak_into_metrics():
     rates, log = aggregated((2e3, 5e4))
     clicks, others = log["n"].to_numpy().reshape(2, -1)
     means = CELLS.append_column("n", [clicks + others])
@@ -134,14 +134,14 @@ def test_the_weights_of_single_events_stay_relative(ads, kind):
     np.testing.assert_array_equal(inferred.predict(CELLS), relative.predict(CELLS))
 
 
-def test_few_features_that_are_balanced_by_chance_are_no_evidence_of_counts():
+def test_few_features_balanced_by_chance_do_not_imply_count_weights():
     log = {"ad": [0, 1] * 100, "site": [0] * 200, "y": np.arange(200) % 100 < 48}
     log["n"] = np.arange(1, 201)
     inferred, relative = fitted(log)[0], fitted(log, {"column": "n", "counts": False})[0]
     assert inferred.digest() == relative.digest()
 
 
-def test_a_regression_on_continuous_features_takes_integers_as_counts_only_for_rates():
+def test_continuous_regression_treats_integer_weights_as_counts_only_for_rates():
     rng = np.random.default_rng(1)
     log = {"x": rng.normal(size=50), "ad": AD[:50], "n": rng.integers(1, 20, 50)}
     keys = {"loss": "squared", "features": {"x": "numeric", "ad": "categorical"}}
@@ -173,7 +173,7 @@ def test_declared_counts_need_no_evidence():
     assert low < 0.05 < 0.95 < high
 
 
-def test_a_source_without_a_second_reader_has_its_repeats_in_each_batch(monkeypatch):
+def test_source_that_cannot_be_reread_repeats_examples_within_each_batch(monkeypatch):
     monkeypatch.setattr("trilith.job.opening.stream.LiveSource", MemorySource)
     rates, log = aggregated((2e3, 5e4), bias=-3.5)
     model, _ = fitted(log)
@@ -201,7 +201,7 @@ def daily(log, day):
     return by_features.append_column("at", [[1_700_000_000 + 86_400 * day] * len(log)])
 
 
-def test_a_restart_trains_on_every_example_once_and_on_none_before_its_day(tmp_path, monkeypatch):
+def test_restart_trains_on_each_example_once_and_never_before_its_day(tmp_path, monkeypatch):
     monkeypatch.setattr(repeats, "_BLOCK", 400)
     _, log = aggregated((5, 100))
     flipped = log.set_column(0, "ad", [log["ad"].to_numpy() + 100])
@@ -226,7 +226,7 @@ def test_a_restart_trains_on_every_example_once_and_on_none_before_its_day(tmp_p
     assert len(set(trained(0, 288).columns["ad"].fids)) == 16
 
 
-def test_a_restart_cuts_the_same_batches(tmp_path):
+def test_restart_produces_the_same_batches(tmp_path):
     _, log = aggregated((5, 40))
     pq.write_table(daily(log, 0), tmp_path / "log.parquet")
     plan = resolve(job_of(job_keys(tmp_path, train={"batch_size": 100}), tmp_path))
@@ -241,7 +241,7 @@ def test_a_restart_cuts_the_same_batches(tmp_path):
     assert cuts(whole[3][0]) == whole[3:]
 
 
-def test_skipped_records_neither_read_a_block_again_nor_reset_the_time(tmp_path, monkeypatch):
+def test_skipped_records_do_not_reread_a_block_or_reset_event_time(tmp_path, monkeypatch):
     _, log = aggregated((5, 40))
     pq.write_table(daily(log, 0), tmp_path / "log.parquet")
     keys = job_keys(tmp_path, train={"batch_size": 16}, event_time={"column": "at", "unit": "s"})

@@ -216,7 +216,7 @@ def digest_of_one_file() -> str:
     ),
 )
 @settings(max_examples=60, deadline=None)
-def test_a_log_is_the_same_in_any_files(
+def test_log_is_read_identically_from_any_file_layout(
     kind: str, seed: int, runs: list[tuple[int, int, int | None]]
 ) -> None:
     """runs: before each, batches of records are written, and some files changed; then it learns batches."""

@@ -33,7 +33,9 @@ def test_applying_a_push_twice_changes_nothing(seed: int, schedule: list[int]) -
 
 @given(seed=seeds, seals=st.lists(st.booleans(), max_size=15), base_at=st.integers(0, 14))
 @settings(max_examples=40, deadline=None)
-def test_blocks_in_order_equal_the_shard(seed: int, seals: list[bool], base_at: int) -> None:
+def test_applying_blocks_in_order_reproduces_the_shard(
+    seed: int, seals: list[bool], base_at: int
+) -> None:
     """One reader from the first block, one from a base that was taken in the middle of an epoch."""
     shard, from_start, from_base = make(), make(), make()
     joined = False
@@ -104,7 +106,7 @@ def work(client: RoutingClient, seed: int, batch_size: int, dies_at: int | None)
     lives=st.lists(st.tuples(st.integers(1, 20), st.integers(0, 4)), max_size=6),
 )
 @settings(max_examples=60, deadline=None)
-def test_each_weight_is_the_number_of_occurrences_whoever_dies(
+def test_weights_equal_occurrence_counts_despite_any_crash(
     seed: int, shards: int, lives: list[tuple[int, int]]
 ) -> None:
     client = RoutingClient(

@@ -68,7 +68,7 @@ def rolled_back(present: Shard, blocks: list[Block]) -> Shard:
 
 @given(seed=seeds, before=steps, after=steps, with_base=st.booleans())
 @settings(max_examples=40, deadline=None)
-def test_a_restored_shard_goes_on_as_if_it_had_never_stopped(
+def test_restored_shard_continues_like_an_uninterrupted_shard(
     seed: int, before: int, after: int, with_base: bool
 ) -> None:
     original = make()
@@ -96,7 +96,7 @@ def test_a_restored_shard_goes_on_as_if_it_had_never_stopped(
 
 @given(seed=seeds, good=st.integers(0, 6), bad=steps, clean=steps)
 @settings(max_examples=40, deadline=None)
-def test_one_block_takes_readers_back(seed: int, good: int, bad: int, clean: int) -> None:
+def test_single_block_rolls_readers_back(seed: int, good: int, bad: int, clean: int) -> None:
     """Whoever stands where the shard stood is, one block later, where it went back to."""
     present = make()
     blocks = grown(seed, good + bad, shard=present)
@@ -131,7 +131,7 @@ COUNTING = replace(
 
 @given(seed=seeds, good=st.integers(0, 6), bad=steps, clean=steps, base=st.none() | steps)
 @settings(max_examples=40, deadline=None)
-def test_one_block_takes_readers_of_the_present_back_filters_included(
+def test_rollback_block_also_restores_the_readers_admission_filters(
     seed: int, good: int, bad: int, clean: int, base: int | None
 ) -> None:
     """The block has only those lines of filters that differ; base: of which epoch of the present the
@@ -181,7 +181,7 @@ def test_a_promoted_standby_fences_the_shard_it_followed() -> None:
         standby.apply(late)
 
 
-def test_who_was_ahead_of_the_standby_starts_again_from_a_base() -> None:
+def test_reader_ahead_of_a_promoted_standby_must_reload_a_base_snapshot() -> None:
     old, standby, ahead = make(), make(), make()
     blocks = grown(1, 4, shard=old)
     for block in blocks[:3]:
@@ -199,7 +199,7 @@ def test_who_was_ahead_of_the_standby_starts_again_from_a_base() -> None:
         log.read(Cursor(4, 0))
 
 
-def test_numbering_goes_on_after_damage() -> None:
+def test_epoch_numbering_continues_after_lost_epochs() -> None:
     """Epochs 3 and 4 were lost: the next is 5, and follows 2."""
     shard = restored(grown(1, 2))
     shard.promote(1, epoch=4)
@@ -212,7 +212,7 @@ def test_numbering_goes_on_after_damage() -> None:
         reader.apply(block)
 
 
-def test_a_shard_is_promoted_upwards_only() -> None:
+def test_promotion_requires_a_higher_generation() -> None:
     shard = make(generation=3)
     shard.seal(sealed_us=0)
     for wrong in (2, 3):

@@ -186,7 +186,7 @@ COLUMNS = st.one_of(
 
 
 @given(COLUMNS)
-def test_ids_and_numbers_are_the_same_from_every_carrier(values: list[Any]) -> None:
+def test_ids_and_numbers_are_the_same_for_every_column_type(values: list[Any]) -> None:
     expected = meaning(typed(values))
     for carrier in CARRIERS:
         assert meaning(carrier(values)) == expected, carrier.__name__
@@ -195,14 +195,14 @@ def test_ids_and_numbers_are_the_same_from_every_carrier(values: list[Any]) -> N
 
 
 @given(st.lists(st.floats(), min_size=1))
-def test_a_number_is_the_same_however_it_is_printed(values: list[float]) -> None:
+def test_number_is_parsed_identically_in_any_notation(values: list[float]) -> None:
     expected = meaning(typed(values))
     for column in (*(carrier(values) for carrier in CARRIERS), *requests(values)):
         assert meaning(column)[2:] == expected[2:]
 
 
 @given(st.lists(st.one_of(st.none(), st.integers(), st.floats(), st.booleans(), WORDS), min_size=1))
-def test_values_of_all_types_in_one_column_are_what_each_is_alone(values: list[Any]) -> None:
+def test_values_in_a_mixed_type_column_are_parsed_as_if_alone(values: list[Any]) -> None:
     alone = [meaning(_one(value)) for value in values]
     expected = Meaning(*([part[0] for part in parts] for parts in zip(*alone, strict=True)))
     for column in (csv_by_python(values), json_lines(values), *requests(values)):
@@ -210,7 +210,7 @@ def test_values_of_all_types_in_one_column_are_what_each_is_alone(values: list[A
 
 
 @given(st.lists(st.one_of(st.none(), st.lists(st.sampled_from(["a", "b", "7", "é"]))), min_size=1))
-def test_a_list_is_a_separated_text(values: list[list[str] | None]) -> None:
+def test_list_is_equivalent_to_a_delimited_string(values: list[list[str] | None]) -> None:
     texts = [None if value is None else "|".join(value) for value in values]
     expected = meaning(pa.array(values, pa.list_(pa.string()))).lists
     for column in (csv_by_python(texts), pa.array(texts, pa.string()), *requests(values)):
@@ -225,7 +225,7 @@ def _times(column: Column) -> list[int]:
 
 
 @given(st.lists(st.integers(10**8, 4 * 10**9), min_size=1), st.sampled_from([0, 123_000, 123_456]))
-def test_a_time_is_the_same_in_every_spelling(seconds: list[int], part_us: int) -> None:
+def test_time_is_parsed_identically_in_every_format(seconds: list[int], part_us: int) -> None:
     expected = [second * 1_000_000 + part_us for second in seconds]
     times = [datetime.fromtimestamp(second, UTC).replace(microsecond=part_us) for second in seconds]
     naive = [moment.replace(tzinfo=None) for moment in times]
@@ -252,7 +252,7 @@ def test_a_time_is_the_same_in_every_spelling(seconds: list[int], part_us: int) 
 
 
 @given(st.lists(st.booleans(), min_size=1))
-def test_a_label_is_the_same_in_every_spelling(clicked: list[bool]) -> None:
+def test_label_is_parsed_identically_in_every_format(clicked: list[bool]) -> None:
     expected = [float(click) for click in clicked]
     for yes, no in ((1, 0), (1, -1), (1.0, 0.0), (True, False), ("1", "-1"), ("TRUE", "False")):
         values = [yes if click else no for click in clicked]

@@ -85,7 +85,7 @@ def appended(records):
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_a_click_has_the_key_of_its_impression(seed) -> None:
+def test_click_has_the_same_join_key_as_its_impression(seed) -> None:
     rng, direct = np.random.default_rng(seed), FastPathReader(ITEMS, 100, 1_000)
     for names, items in slates(seed):
         expected = [fid(1, name) for name in names]
@@ -114,7 +114,7 @@ def test_a_click_has_the_key_of_its_impression(seed) -> None:
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_the_lists_of_records_keep_their_ids(seed) -> None:
+def test_record_lists_preserve_their_ids(seed) -> None:
     rng, explode = (
         np.random.default_rng(seed),
         ExplodeSpec({"item": "item"}, positive_in="clicked"),
@@ -141,7 +141,7 @@ def test_the_lists_of_records_keep_their_ids(seed) -> None:
                 assert examples["label"].to_pylist() == labels, records
 
 
-def test_feedback_takes_every_id_that_a_request_takes() -> None:
+def test_feedback_accepts_every_id_that_a_request_accepts() -> None:
     items = [b"ab", np.uint64(2**63 + 3), np.float32(11), np.str_("b"), np.bytes_(b"c")]
     expected = [fid(1, name) for name in ("ab", 2**63 + 3, 11, "b", "c")]
     request = named_request({}, [{"item": item} for item in items])

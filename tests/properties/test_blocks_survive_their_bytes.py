@@ -54,7 +54,7 @@ def make_push(rng: np.random.Generator, step: int) -> Push:
     after=st.integers(0, 4),
 )
 @settings(max_examples=20, deadline=None)
-def test_base_and_blocks_through_bytes_rebuild_the_shard(
+def test_serialized_base_snapshot_and_blocks_rebuild_the_shard(
     seed: int, before: int, after: int
 ) -> None:
     rng = np.random.default_rng(seed)

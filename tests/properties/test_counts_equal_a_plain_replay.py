@@ -73,7 +73,7 @@ def streams(draw: st.DrawFn, *, most_labels: int = 2, apart: bool = False) -> St
 # A slate that is longer than a batch stays whole.
 @example(Stream({"a": [Page(0, 1, (1, 2, 3), ((1,), (0,), (1,)))]}, "impression"), 2, 1, 0)
 @settings(max_examples=60)
-def test_examples_see_and_shards_know_what_a_plain_replay_does(
+def test_counts_in_examples_and_shards_match_a_reference_replay(
     stream: Stream, batch_size: int, shards: int, staleness: int
 ) -> None:
     """staleness: how far a worker reads ahead of its pushes."""
@@ -93,7 +93,7 @@ def test_examples_see_and_shards_know_what_a_plain_replay_does(
     st.sampled_from([{}, SINGLE]),
 )
 @settings(max_examples=40)
-def test_no_value_of_a_page_depends_on_its_labels(
+def test_slate_features_do_not_depend_on_the_slates_labels(
     own: list[Page], number: int, paging: Paging, by_example: bool, statistics: dict[str, Any]
 ) -> None:
     page = own[number % len(own)]
@@ -158,7 +158,7 @@ def saved(shard: Shard) -> Block:
 
 @given(streams(apart=True), st.sampled_from([1, 3]), lives)
 @settings(max_examples=60)
-def test_whoever_dies_or_falls_back_each_event_is_counted_once(
+def test_each_event_is_counted_once_despite_crashes_and_rollbacks(
     stream: Stream, shards: int, schedule: list[Life]
 ) -> None:
     """The partitions have a worker each. What is shown after what is left out: it hangs on rows of other shards."""

@@ -139,7 +139,7 @@ class Shards:
     ),
 )
 @settings(max_examples=50, deadline=None)
-def test_every_record_is_learned_once(
+def test_every_record_is_trained_on_exactly_once(
     is_sorted: bool, passes: int, seed: int, runs: list[tuple[int, int, int | None]]
 ) -> None:
     """runs: before each, records are appended and files changed; then it learns batches."""

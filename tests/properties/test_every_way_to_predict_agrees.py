@@ -213,7 +213,7 @@ FORMS = ("lists", "column", "single")
         *more((number, FORMS[number % 3], number % 4 > 0) for number in range(4, 124)),
     ],
 )
-def test_every_way_to_predict_gives_the_same_numbers(tmp_path, number, form, counts) -> None:
+def test_all_prediction_paths_give_the_same_results(tmp_path, number, form, counts) -> None:
     seed = seed_of(number)
     rng = random.Random(seed)  # noqa: S311
     settings = draw_job(rng, MODELS[number % len(MODELS)], form, counts=counts)

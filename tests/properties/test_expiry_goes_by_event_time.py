@@ -148,7 +148,7 @@ class Driver:
 
 @given(steps=steps)
 @settings(max_examples=150, deadline=None)
-def test_neither_the_hand_nor_a_rebuilding_changes_what_pushes_teach(
+def test_expiry_sweeps_and_rebuilds_do_not_change_training_by_push(
     steps: list[tuple[str, list[int] | int, int]],
 ) -> None:
     driver = Driver(3, AdaGrad())
@@ -158,7 +158,7 @@ def test_neither_the_hand_nor_a_rebuilding_changes_what_pushes_teach(
 
 @given(steps=steps)
 @settings(max_examples=100, deadline=None)
-def test_neither_the_hand_nor_a_rebuilding_changes_what_examples_teach(
+def test_expiry_sweeps_and_rebuilds_do_not_change_per_example_training(
     steps: list[tuple[str, list[int] | int, int]],
 ) -> None:
     driver = Driver(1, FtrlProximal(l1=0.01))
@@ -166,7 +166,7 @@ def test_neither_the_hand_nor_a_rebuilding_changes_what_examples_teach(
         driver.step(*step)
 
 
-def test_a_table_full_of_overdue_rows_has_room_for_as_many_others() -> None:
+def test_table_full_of_expired_rows_accepts_as_many_new_rows() -> None:
     """Even where the hand has not come round yet; the refusal goes by the stream alone."""
     spec = TableSpec("t", 1, AdaGrad(), slots=(SlotPolicy(1, ttl_s=10),), capacity_rows=50)
     table = Table(spec)
@@ -183,7 +183,7 @@ def test_a_table_full_of_overdue_rows_has_room_for_as_many_others() -> None:
     assert table.stats().rows_expired == 40
 
 
-def test_a_push_may_cost_every_fid_one_expiry_and_one_eviction() -> None:
+def test_delta_lists_all_expiries_and_evictions_of_one_push() -> None:
     """What leaves is listed in full, though more leaves than the push has fids."""
     spec = TableSpec(
         "t",
@@ -206,7 +206,7 @@ def test_a_push_may_cost_every_fid_one_expiry_and_one_eviction() -> None:
     assert len(change.removed) == 5_000
 
 
-def test_what_was_overdue_is_there_again_when_time_goes_back() -> None:
+def test_expired_rows_reappear_when_the_clock_is_rolled_back() -> None:
     """As after a rollback, in the table itself and in one that began with its export."""
     table, reader = make(3, AdaGrad()), make(3, AdaGrad())
     table.push(gradients(fids_of([5], slot=1), 1.0, 3), now_s=10)

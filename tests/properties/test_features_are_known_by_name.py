@@ -113,7 +113,9 @@ def gone_on(begun: Any, features: list[dict[str, Any]], batches: int | None) -> 
 
 @given(features=st.permutations(LEARNED))
 @settings(max_examples=EXAMPLES)
-def test_another_order_changes_no_bit(begun: Any, features: list[dict[str, Any]]) -> None:
+def test_reordering_features_gives_bit_identical_results(
+    begun: Any, features: list[dict[str, Any]]
+) -> None:
     found = gone_on(begun, features, None)
     assert found.digest == begun[2].digest
     for now, before in zip(found.predicted, begun[2].predicted, strict=True):
@@ -127,7 +129,7 @@ def test_another_order_changes_no_bit(begun: Any, features: list[dict[str, Any]]
     ).flatmap(lambda new: st.permutations([*LEARNED, *new]))
 )
 @settings(max_examples=EXAMPLES)
-def test_an_added_feature_changes_hardly_a_prediction_until_it_learns(
+def test_added_feature_barely_changes_predictions_before_training(
     begun: Any, features: list[dict[str, Any]]
 ) -> None:
     found = gone_on(begun, features, 1)
@@ -141,7 +143,7 @@ def test_an_added_feature_changes_hardly_a_prediction_until_it_learns(
 
 @given(features=st.permutations(LEARNED[:5]), others=st.permutations([*LEARNED, *NEW]))
 @settings(max_examples=EXAMPLES)
-def test_a_feature_that_comes_back_has_its_slot_and_rows(
+def test_restored_feature_recovers_its_slot_and_rows(
     begun: Any, features: list[dict[str, Any]], others: list[dict[str, Any]]
 ) -> None:
     folder, changes, _ = begun

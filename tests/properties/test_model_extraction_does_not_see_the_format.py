@@ -111,7 +111,7 @@ def test_text_and_typed_columns_give_the_same_fids_and_floats(rows: list[dict[st
 
 
 @given(ROWS, st.data())
-def test_a_slice_extracts_as_those_rows_of_the_whole(
+def test_extracting_a_slice_equals_slicing_the_extracted_batch(
     rows: list[dict[str, Any]], data: st.DataObject
 ) -> None:
     begin = data.draw(st.integers(0, len(rows)))
@@ -133,7 +133,9 @@ def test_shared_columns_extract_as_if_repeated_in_every_row(rows: list[dict[str,
 
 
 @given(st.lists(st.one_of(st.none(), st.text(max_size=6), st.sampled_from(["1", "nan", "1e400"]))))
-def test_no_text_in_a_number_column_raises_or_passes_unseen(texts: list[str | None]) -> None:
+def test_any_string_in_a_numeric_column_is_parsed_missing_or_rejected(
+    texts: list[str | None],
+) -> None:
     spec = FeatureSpec((Numeric("x", "x", missing=-1.0), Bucketised("b", "x", 1, buckets="log2")))
     batch = pa.record_batch({"x": pa.array(texts, pa.string())})
     extracted = spec.extract(batch, np.zeros(len(texts), np.int64))

@@ -72,13 +72,13 @@ def fids_of(slot: int, column: Any) -> U64:
 
 
 @given(SLOTS, st.lists(st.one_of(st.none(), INTEGERS)))
-def test_integers_have_the_fids_of_the_rules(slot: int, values: list[int | None]) -> None:
+def test_integer_fids_match_the_specification(slot: int, values: list[int | None]) -> None:
     fids = fids_of(slot, pa.array(values, pa.int64()))
     assert fids.tolist() == [(slot << 48) | identity(v) for v in values]
 
 
 @given(st.lists(st.integers(0, 2**64 - 1)))
-def test_unsigned_integers_have_the_fids_of_the_rules(values: list[int]) -> None:
+def test_unsigned_integer_fids_match_the_specification(values: list[int]) -> None:
     fids = fids_of(1, pa.array(values, pa.uint64()))
     assert fids.tolist() == [(1 << 48) | identity(v) for v in values]
 
@@ -92,13 +92,13 @@ def test_unsigned_integers_have_the_fids_of_the_rules(values: list[int]) -> None
     ["12.0", "12.00", "12.", "12.01", "-0.0", "1e+16", "1e16", "1e+16 ", "1.5e+16", "12abe+16"]
 )
 @example(["18446744073709551615.0", "18446744073709551616.0", "1" * 5_000, "1" * 5_000 + ".0"])
-def test_texts_have_the_fids_of_the_rules(values: list[str | None]) -> None:
+def test_string_fids_match_the_specification(values: list[str | None]) -> None:
     fids = fids_of(9, pa.array(values, pa.string()))
     assert fids.tolist() == [(9 << 48) | identity(v) for v in values]
 
 
 @given(st.lists(st.one_of(st.none(), TEXTS), min_size=1), st.integers(1, 60), st.data())
-def test_long_sliced_and_encoded_columns_agree_with_the_plain_one(
+def test_sliced_and_reencoded_columns_give_the_same_fids_as_plain_columns(
     values: list[str | None], times: int, data: st.DataObject
 ) -> None:
     column: Any = pa.array(values * times, pa.string())
@@ -115,21 +115,21 @@ def test_long_sliced_and_encoded_columns_agree_with_the_plain_one(
 
 
 @given(SLOTS, st.lists(INTEGERS))
-def test_printed_and_typed_integers_have_the_same_fids(slot: int, values: list[int]) -> None:
+def test_integers_and_their_strings_have_the_same_fids(slot: int, values: list[int]) -> None:
     typed = fids_of(slot, pa.array(values, pa.int64()))
     printed = fids_of(slot, pa.array([str(v) for v in values], pa.string()))
     assert typed.tolist() == printed.tolist()
     assert typed.tolist() == [fid(slot, v) for v in values]
 
 
-def test_narrow_integers_and_nulls_follow_the_rules() -> None:
+def test_narrow_integer_and_null_fids_match_the_specification() -> None:
     for kind in (pa.int8(), pa.int16(), pa.int32(), pa.uint8(), pa.uint16(), pa.uint32()):
         assert fids_of(1, pa.array([7, None], kind)).tolist() == [fid(1, 7), fid(1, None)]
     assert fids_of(1, pa.array([-7], pa.int16())).tolist() == [fid(1, -7)]
     assert fids_of(1, pa.nulls(2)).tolist() == [fid(1, None)] * 2
 
 
-def test_a_null_with_bytes_beneath_it_is_missing() -> None:
+def test_null_with_nonempty_underlying_bytes_is_missing() -> None:
     column = pa.Array.from_buffers(
         pa.string(),
         2,
@@ -143,7 +143,7 @@ def test_a_null_with_bytes_beneath_it_is_missing() -> None:
 
 
 @given(st.lists(st.binary(min_size=1, max_size=240), min_size=1))
-def test_the_kernel_hashes_as_the_library_does(values: list[bytes]) -> None:
+def test_kernel_hash_matches_the_library_hash(values: list[bytes]) -> None:
     data = np.frombuffer(b"".join(values), np.uint8)
     ends = np.cumsum([len(value) for value in values]).tolist()
     for value, end in zip(values, ends, strict=True):

@@ -22,7 +22,7 @@ def batch_of(columns: dict[str, list[int]]) -> Batch:
 
 
 @given(FIDS, FIDS, FIDS)
-def test_a_lookup_is_np_unique_in_order_of_first_occurrence(
+def test_lookup_matches_np_unique_in_first_occurrence_order(
     a: list[int], b: list[int], c: list[int]
 ) -> None:
     lookups = LookupBuilder({"t": ("a", "b"), "other": ("c",)}).build(
@@ -43,7 +43,7 @@ def test_a_lookup_is_np_unique_in_order_of_first_occurrence(
 
 
 @given(st.lists(FIDS, min_size=1, max_size=6))
-def test_a_builder_that_was_used_before_builds_the_same(batches: list[list[int]]) -> None:
+def test_reused_builder_gives_the_same_lookup(batches: list[list[int]]) -> None:
     builder = LookupBuilder({"t": ("a",)})
     for values in batches:
         used = builder.build(batch_of({"a": values}))["t"]

@@ -56,7 +56,7 @@ def read(
     number=st.integers(0, 100),
     stop=st.none() | st.integers(0, 80),
 )
-def test_batches_hold_whole_pages_wherever_they_are_resumed(
+def test_batches_hold_whole_slates_from_any_resume_position(
     pages: dict[str, list[int]],
     bad: frozenset[int],
     chunks: list[list[int]],

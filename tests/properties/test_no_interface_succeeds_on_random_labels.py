@@ -60,7 +60,9 @@ def assert_no_success(metrics, order, shuffles):
     [*product(["fit", "in_order"], [False, True]), ("file", True), ("learn_one", False)],
 )
 @pytest.mark.parametrize("order", ORDERS)
-def test_a_model_with_inferred_features_has_no_success(tmp_path, kind, way, weighted, order):
+def test_model_with_inferred_features_cannot_predict_random_labels(
+    tmp_path, kind, way, weighted, order
+):
     table = noise(order).drop_columns([] if weighted else ["w"])
     model = trilith.Model(kind, label="click", **({"weight": {"column": "w"}} if weighted else {}))
     if way == "learn_one":
@@ -74,7 +76,7 @@ def test_a_model_with_inferred_features_has_no_success(tmp_path, kind, way, weig
     assert_no_success(model.metrics, order, shuffles=way == "fit")
 
 
-def test_the_time_of_a_label_is_not_inferred_as_a_feature():
+def test_label_time_is_not_inferred_as_a_feature():
     table, times = noise("random").drop_columns("w"), 1_700_000_000 + 60 * np.arange(ROWS)
     known = pa.array(times + 30, mask=table["click"].to_numpy() == 0)
     table = table.append_column("time", [times]).append_column("known", known)
@@ -83,7 +85,7 @@ def test_the_time_of_a_label_is_not_inferred_as_a_feature():
 
 
 @pytest.mark.parametrize("order", ORDERS)
-def test_the_job_of_init_has_no_success(tmp_path, monkeypatch, order):
+def test_job_generated_by_init_cannot_predict_random_labels(tmp_path, monkeypatch, order):
     monkeypatch.chdir(tmp_path)
     csv.write_csv(noise(order).drop_columns("w"), "log.csv")
     for command in ("init log.csv --label click -o job.yaml", "train job.yaml --json out.json"):

@@ -50,7 +50,7 @@ optimizers: st.SearchStrategy[Optimizer] = st.one_of(
     size=st.sampled_from([1e-3, 1.0, 30.0]),
 )
 @settings(max_examples=300, deadline=None)
-def test_the_kernel_follows_the_paper(
+def test_optimizer_kernel_matches_its_paper(
     spec: Optimizer, width: int, steps: int, seed: int, zeros: float, size: float
 ) -> None:
     rng = np.random.default_rng(seed)

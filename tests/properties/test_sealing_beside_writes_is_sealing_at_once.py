@@ -129,7 +129,7 @@ def run(twin: Twin, steps: list[tuple[list[tuple], list[tuple]]]) -> None:  # ty
 
 @given(steps=epochs, on_full=st.sampled_from(["error", "evict"]))
 @settings(max_examples=80, deadline=None)
-def test_pushes_expiry_and_eviction_leave_the_cut_as_it_was(
+def test_pushes_expiry_and_eviction_do_not_affect_a_seal_in_progress(
     steps: list[tuple[list[tuple], list[tuple]]],  # type: ignore[type-arg]
     on_full: Literal["error", "evict"],
 ) -> None:
@@ -138,7 +138,7 @@ def test_pushes_expiry_and_eviction_leave_the_cut_as_it_was(
 
 @given(steps=epochs, on_full=st.sampled_from(["error", "evict"]))
 @settings(max_examples=60, deadline=None)
-def test_learning_by_example_leaves_the_cut_as_it_was(
+def test_per_example_training_does_not_affect_a_seal_in_progress(
     steps: list[tuple[list[tuple], list[tuple]]],  # type: ignore[type-arg]
     on_full: Literal["error", "evict"],
 ) -> None:
@@ -146,7 +146,7 @@ def test_learning_by_example_leaves_the_cut_as_it_was(
 
 
 @pytest.mark.parametrize("budget_rows", [1, 63, 64, 65, 1_000_000])
-def test_gathering_stays_within_its_budget_and_ends(budget_rows: int) -> None:
+def test_gathering_stays_within_its_row_budget_and_terminates(budget_rows: int) -> None:
     table = Table(TableSpec("t", 5, AdaGrad(), capacity_rows=2_000))
     table.push(gradients(fids_of(range(1_000)), 1.0, 5), now_s=1)
     table.forget_changes()
@@ -186,7 +186,7 @@ def test_one_epoch_is_sealed_at_a_time() -> None:
     assert table.finish_seal().fids.size == 10
 
 
-def test_half_a_million_rows_between_two_cuts_are_all_handed_over() -> None:
+def test_half_a_million_rows_changed_between_seals_are_all_exported() -> None:
     """Gathered beside a push that changes every one of them: none is lost, none is of later."""
     n = 500_000
     table = Table(TableSpec("t", 1, AdaGrad(), capacity_rows=n))
@@ -213,7 +213,7 @@ def test_half_a_million_rows_between_two_cuts_are_all_handed_over() -> None:
 
 @given(seed=st.integers(0, 1_000), budget_rows=st.integers(1, 200))
 @settings(max_examples=25, deadline=None)
-def test_a_shards_block_is_of_the_cut_whatever_it_learns_meanwhile(
+def test_block_reflects_the_start_of_the_seal_despite_concurrent_training(
     seed: int, budget_rows: int
 ) -> None:
     by_and_by, at_once = make(), make()

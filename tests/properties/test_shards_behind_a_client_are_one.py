@@ -30,7 +30,7 @@ def make_client(shards: int) -> RoutingClient:
 
 @given(shards=st.integers(2, 5), seed=st.integers(0, 2**32 - 1), steps=st.integers(1, 4))
 @settings(max_examples=15, deadline=None)
-def test_any_number_of_shards_learns_as_one(shards: int, seed: int, steps: int) -> None:
+def test_training_is_independent_of_the_shard_count(shards: int, seed: int, steps: int) -> None:
     rng = np.random.default_rng(seed)
     single, many = make_client(1), make_client(shards)
     everything = {table.name: rng.permutation(np.arange(300, dtype=np.uint64)) for table in TABLES}

@@ -20,7 +20,7 @@ TEXTS = st.one_of(
 
 @given(st.lists(TEXTS), st.integers(1, 100))
 @example(["9007199254740992.", "9007199254740993", "0.1", "1e22", "-0", "-.5"], 1)
-def test_a_number_in_text_is_the_float_of_python(texts: list[str], times: int) -> None:
+def test_number_parsing_matches_python_float(texts: list[str], times: int) -> None:
     numbers = numbers_of(pa.array(texts * times, pa.string()))
     assert numbers.unreadable is None
     expected = np.array([float(text) for text in texts] * times, np.float64)

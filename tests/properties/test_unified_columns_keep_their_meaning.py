@@ -63,7 +63,7 @@ def meaning(column: Column) -> list[list[str]]:
 
 
 @given(st.lists(_COLUMNS, max_size=4))
-def test_columns_of_any_types_become_one_type_and_mean_the_same(columns: list[Column]) -> None:
+def test_unifying_column_types_preserves_values(columns: list[Column]) -> None:
     joined = unified(columns)
     assert len({column.type for column in joined}) <= 1
     assert [len(column) for column in joined] == [len(column) for column in columns]
@@ -72,7 +72,7 @@ def test_columns_of_any_types_become_one_type_and_mean_the_same(columns: list[Co
 
 
 @given(st.lists(_SCALARS, min_size=1, max_size=4))
-def test_what_has_no_text_has_none_once_it_is_unified(columns: list[Column]) -> None:
+def test_values_without_a_string_form_stay_invalid_after_unification(columns: list[Column]) -> None:
     def unusable(column: Column) -> list[bool]:
         mask = texts(column)[1]
         return [False] * len(column) if mask is None else mask.tolist()
@@ -86,7 +86,7 @@ def test_columns_of_one_type_are_not_copied() -> None:
     assert all(a is b for a, b in zip(unified(columns), columns, strict=True))
 
 
-def test_a_scalar_among_lists_is_a_list_of_one() -> None:
+def test_scalar_among_lists_becomes_a_single_element_list() -> None:
     joined = unified([pa.array([["a", "b"], None]), pa.array(["c", None]), pa.array([7])])
     assert [column.to_pylist() for column in joined] == [[["a", "b"], []], [["c"], []], [["7"]]]
     assert all(is_list(column.type) for column in joined)

@@ -34,7 +34,7 @@ def test_a_fid_is_admitted_at_exactly_its_nth_occurrence(occurrences: int) -> No
         assert admitted[-1]
 
 
-def test_slots_that_do_not_count_have_no_count() -> None:
+def test_slots_without_count_based_admission_have_no_count() -> None:
     admission = AdmissionFilter(
         {1: AdmitAfter(1), 2: AdmitWithProbability(0.5), 3: AdmitAfter(2), 4: AdmitAll()}
     )
@@ -44,14 +44,14 @@ def test_slots_that_do_not_count_have_no_count() -> None:
     assert AdmissionFilter({}).count(7) is None
 
 
-def test_occurrences_in_one_batch_count_one_by_one() -> None:
+def test_each_occurrence_within_a_batch_is_counted() -> None:
     admission = counting(5)
     assert not admit(admission, fids_of([1]), count=4).any()
     assert admit(admission, fids_of([1]), count=1).all()
     assert admit(admission, fids_of([2]), count=4_000_000_000).all()
 
 
-def test_ten_thousand_fids_that_come_once_are_hardly_ever_admitted() -> None:
+def test_single_occurrence_fids_are_rarely_admitted() -> None:
     admission = counting(2, remembered_fids=10_000)
     assert admit(admission, fids_of(range(10_000))).mean() < 0.02
     assert admit(admission, fids_of(range(10_000))).all()
@@ -87,13 +87,15 @@ def draw(
 
 @pytest.mark.parametrize("probability", [0.001, 0.1, 0.5, 0.99])
 @pytest.mark.parametrize("count", [1, 2, 7])
-def test_poisson_admits_as_often_as_it_says(probability: float, count: int) -> None:
+def test_poisson_admission_matches_its_configured_probability(
+    probability: float, count: int
+) -> None:
     expected = 1 - (1 - probability) ** count
     error = 5 * (expected * (1 - expected) / 100_000) ** 0.5
     assert abs(draw(probability, count).mean() - expected) <= error
 
 
-def test_poisson_draws_by_seed_fid_and_salt_alone() -> None:
+def test_poisson_admission_depends_only_on_seed_fid_and_salt() -> None:
     first = draw(0.3)
     assert np.array_equal(first, draw(0.3))
     for other in (draw(0.3, salt=1), draw(0.3, seed=2)):
@@ -101,7 +103,7 @@ def test_poisson_draws_by_seed_fid_and_salt_alone() -> None:
         assert abs(agreement - 0.58) < 0.01  # 0.3^2 + 0.7^2: independent
 
 
-def test_poisson_with_more_occurrences_admits_whom_it_admitted_with_fewer() -> None:
+def test_poisson_admission_is_monotonic_in_occurrences() -> None:
     assert not (draw(0.3, count=1) & ~draw(0.3, count=2)).any()
 
 
@@ -134,7 +136,7 @@ def slots_with_admission(fids: np.ndarray, slot_policy: np.ndarray, found: np.nd
         found[i] = has_admission(fids[i], slot_policy)
 
 
-def test_only_slots_that_turn_fids_away_have_admission() -> None:
+def test_admission_is_enabled_only_for_slots_that_can_reject_fids() -> None:
     admission = AdmissionFilter(
         {0: AdmitAll(), 1: AdmitAfter(2), 2: AdmitAfter(1), 3: AdmitWithProbability(0.5)}
     )
@@ -156,7 +158,7 @@ def test_a_probability_that_can_never_admit_is_rejected(probability: float) -> N
         AdmitWithProbability(probability)
 
 
-def test_impossible_filters_are_rejected() -> None:
+def test_invalid_filter_settings_are_rejected() -> None:
     with pytest.raises(SpecError, match="slot"):
         AdmissionFilter({65_536: AdmitAll()})
     with pytest.raises(SpecError, match="remembered_fids"):

@@ -87,7 +87,7 @@ def test_growth_keeps_every_count_and_needs_a_half_full_filter(small):
     assert [admission.count(fid) for fid in range(200)] == counts
 
 
-def test_standbys_checkpoints_and_copies_follow_the_growth(small):
+def test_filter_growth_propagates_to_standbys_checkpoints_and_copies(small):
     leader, standby, header = new_shard(), new_shard(), None
     for begin in range(0, 90, 10):
         block = train(leader, range(begin, begin + 10)).seal(0)

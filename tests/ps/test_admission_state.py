@@ -40,7 +40,7 @@ def same(left: FilterDelta, right: FilterDelta) -> bool:
     )
 
 
-def test_the_export_is_all_there_is() -> None:
+def test_export_captures_the_full_filter_state() -> None:
     """A filter that takes over an export goes on exactly like the one it came from."""
     rng = np.random.default_rng(2)
     left, right = (counting(3, remembered_fids=256, window_s=1000) for _ in range(2))
@@ -63,7 +63,7 @@ def test_the_export_is_all_there_is() -> None:
     lines=st.sampled_from([1, 4, 128]),
 )
 @settings(max_examples=100, deadline=None)
-def test_a_reader_of_deltas_counts_what_the_filter_counts(
+def test_applying_deltas_reproduces_the_filter_counts(
     batches: list[list[int]], occurrences: int, lines: int
 ) -> None:
     """However many periods pass, and however much was written between two deltas."""
@@ -82,7 +82,7 @@ def test_a_reader_of_deltas_counts_what_the_filter_counts(
     assert np.array_equal(add(left, fids), add(right, fids))
 
 
-def test_a_delta_holds_the_lines_written_and_no_others() -> None:
+def test_delta_contains_only_the_written_lines() -> None:
     admission = counting(3, remembered_fids=100_000)
     assert delta_of(admission).lines.size == 0
     add(admission, fids_of([1, 2, 3]))
@@ -101,7 +101,7 @@ def test_a_delta_holds_the_lines_written_and_no_others() -> None:
 
 
 @pytest.mark.parametrize("lines", [1, 2, 64, 128])
-def test_all_lines_can_be_marked_and_bring_any_filter_back(lines: int) -> None:
+def test_delta_of_all_lines_rolls_back_any_filter(lines: int) -> None:
     """Also one that has gone on to later periods: after a rollback its reader is told all."""
     left, right = counting(3, 2 * lines), counting(3, 2 * lines)
     add(left, fids_of(range(2 * lines)))
@@ -123,7 +123,7 @@ def test_all_lines_can_be_marked_and_bring_any_filter_back(lines: int) -> None:
     based=st.integers(0, 5),
 )
 @settings(max_examples=200, deadline=None)
-def test_lines_that_differ_bring_a_reader_back(
+def test_delta_of_differing_lines_rolls_back_a_reader(
     before: list[list[int]],
     after: list[list[int]],
     occurrences: int,
@@ -159,7 +159,7 @@ def test_lines_that_differ_bring_a_reader_back(
     assert np.array_equal(add(reader, everyone), add(back, everyone))
 
 
-def test_few_lines_differ_where_little_was_written() -> None:
+def test_few_writes_produce_few_differing_lines() -> None:
     present, back = (counting(3, remembered_fids=100_000) for _ in range(2))
     for admission in (present, back):
         add(admission, fids_of(range(10_000)))
@@ -169,14 +169,14 @@ def test_few_lines_differ_where_little_was_written() -> None:
     assert 30 <= delta_of(back).lines.size <= 40
 
 
-def test_all_lines_differ_from_those_of_another_configuration() -> None:
+def test_all_lines_differ_between_configurations() -> None:
     small, large, wide = counting(3, 200), counting(3, 2_000), counting(300, 200)
     for other in (large, wide):
         small.mark_different(other)
         assert delta_of(small).lines.tolist() == list(range(128))
 
 
-def test_what_counts_for_nothing_is_not_exported() -> None:
+def test_expired_counts_are_not_exported() -> None:
     admission = counting(3, remembered_fids=2_000, window_s=100)
     admission.advance(1_000)
     add(admission, fids_of(range(300)))
@@ -238,7 +238,7 @@ def lone_estimates(admission: AdmissionFilter, fids: U64) -> I64:
     return estimates
 
 
-def test_a_merge_with_nothing_changes_nothing() -> None:
+def test_merging_an_empty_state_changes_nothing() -> None:
     left, empty = counting(300), counting(300)
     left.advance(50)
     add(left, fids_of(range(300)))
@@ -249,7 +249,7 @@ def test_a_merge_with_nothing_changes_nothing() -> None:
     assert same(exported(empty), before)
 
 
-def test_a_filter_that_does_not_count_has_no_state() -> None:
+def test_non_counting_filter_has_no_state() -> None:
     admission = AdmissionFilter({1: AdmitWithProbability(0.5), 2: AdmitAll(), 3: AdmitAfter(1)})
     assert admission.export() is None
     assert admission.delta() is None

@@ -101,14 +101,14 @@ def trained(trainer, truth, variance, batches=200, **settings):
 
 
 @pytest.mark.parametrize("trainer", [per_example, per_batch, four_workers])
-def test_old_embeddings_follow_a_change(trainer):
+def test_old_embeddings_adapt_to_drift(trainer):
     frozen, _ = trained(trainer, CHANGED, 0.01, variance_floor=0)
     old, _ = trained(trainer, CHANGED, 0.01)
     assert old < frozen / 2
 
 
 @pytest.mark.parametrize("trainer", [per_example, per_batch, four_workers])
-def test_variances_stay_near_the_floor_without_a_change(trainer):
+def test_variances_stay_near_the_floor_without_drift(trainer):
     _, variances = trained(trainer, VECTORS, 0.01)
     assert 0.01 < variances.mean() < 0.02
 

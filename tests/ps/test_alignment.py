@@ -75,7 +75,7 @@ def test_a_window_of_one_tick_needs_no_barrier_and_takes_many_batches():
     assert [job.ask("a", 7, 7) for _ in range(3)] == [Window(7)] * 3
 
 
-def test_an_idle_worker_holds_nobody_back_and_its_late_records_keep_their_statistics():
+def test_idle_worker_blocks_no_others_and_its_late_records_keep_statistics():
     job = in_one_window()
     job.report("b", "idle")
     assert job.ask("a", 100, 100) == Window(100)
@@ -106,7 +106,7 @@ def test_a_silent_worker_is_skipped_and_gets_no_statistics_until_it_catches_up(
     assert job.aligner.batches_behind == 1
 
 
-def test_a_pause_of_the_whole_job_skips_nobody():
+def test_pause_of_the_whole_job_skips_no_worker():
     job = in_one_window()
     job.now_s += 100 * TIMEOUT_S
     assert job.ask("a", 21, 40) is None
@@ -122,7 +122,7 @@ def test_a_worker_that_never_starts_is_awaited_for_the_timeout_only():
     assert job.ask("b", 2, 2).is_behind
 
 
-def test_the_partitions_of_a_dead_worker_are_awaited_until_another_takes_them():
+def test_dead_workers_partitions_are_awaited_until_reassigned():
     job = Job("abc")
     for name in "abc":
         job.ask(name, 10, 10)
@@ -152,13 +152,13 @@ def test_a_worker_that_was_behind_is_still_behind_after_a_restart():
     assert job.ask("b", 100, 100) == Window(100)
 
 
-def test_a_later_stage_starts_afresh():
+def test_alignment_resets_for_a_later_stage():
     job = in_one_window()
     job.ask("live-a", 3, 3, generation=2, stage=1)
     assert job.ask("live-b", 3, 3, generation=2, stage=1) == Window(3)
 
 
-def test_a_young_model_has_one_batch_in_flight_and_a_mature_one_a_batch_a_worker():
+def test_young_model_splits_one_batch_across_workers_until_it_matures():
     sizes = []
     for records in (0, 1_024 * 2 * BATCH, MATURE):
         job = Job("abcd", drift_ticks=30, records=records)
@@ -167,7 +167,7 @@ def test_a_young_model_has_one_batch_in_flight_and_a_mature_one_a_batch_a_worker
 
 
 @pytest.mark.parametrize("seed", range(40))
-def test_no_batch_reads_a_later_tick_whatever_the_schedule(seed):
+def test_no_batch_reads_a_later_tick_under_any_schedule(seed):
     """Workers take random turns, and some pause for longer than the timeout."""
     rng = np.random.default_rng(seed)
     names = "abcd"
@@ -218,7 +218,7 @@ def test_no_batch_reads_a_later_tick_whatever_the_schedule(seed):
         Report((3, "a"), "waiting", (5, 9), 4, True, Membership(("a", "b"), 7, 1, 64, None, 1.5)),
     ],
 )
-def test_reports_and_windows_survive_the_wire(report):
+def test_reports_and_windows_round_trip_through_serialization(report):
     requested = messages.TargetShard(0, 2, 5)
     assert messages.read_align_request(messages.align_request(requested, report, 9)) == (
         requested,

@@ -151,7 +151,7 @@ def gradients_for(rng: np.random.Generator, table: str, fids: U64) -> RowGradien
     sizes=st.lists(st.tuples(st.integers(0, 200), st.integers(0, 30)), min_size=1, max_size=5),
 )
 @settings(max_examples=60, deadline=None)
-def test_any_number_of_shards_is_as_one(
+def test_results_are_independent_of_the_shard_count(
     shards: int, seed: int, sizes: list[tuple[int, int]]
 ) -> None:
     rng = np.random.default_rng(seed)
@@ -199,7 +199,7 @@ def test_every_shard_gets_every_position_even_if_it_owns_none_of_the_batch() -> 
         assert handle.pushes == [Push((Span("p", 0, 10),), 5, 7, 3)]
 
 
-def test_a_push_that_broke_off_is_completed_by_its_repetition() -> None:
+def test_retry_completes_an_interrupted_push() -> None:
     rng = np.random.default_rng(1)
     handles = make_shards(3)
     client = RoutingClient(handles)
@@ -223,7 +223,7 @@ def late_shards(shards: int) -> tuple[list[LateShard], list[str]]:
     return [LateShard(dense, log) for dense in names], log
 
 
-def test_every_shard_is_asked_before_any_is_waited_for() -> None:
+def test_requests_are_sent_to_all_shards_before_waiting() -> None:
     rng = np.random.default_rng(1)
     handles, log = late_shards(3)
     client = RoutingClient(handles)
@@ -239,7 +239,7 @@ def test_every_shard_is_asked_before_any_is_waited_for() -> None:
     assert all((value == 1.0).all() for value in pulled.dense.values())
 
 
-def test_a_pull_without_dense_variables_asks_owners_of_its_fids_alone() -> None:
+def test_pull_without_dense_variables_contacts_only_the_owning_shards() -> None:
     handles, log = late_shards(3)
     client = RoutingClient(handles)
     pulled = client.begin_pull({"items": np.array([5], np.uint64)}, dense=False).result()
@@ -277,7 +277,7 @@ def test_calls_in_flight_are_collected_by_another_thread_in_any_order() -> None:
     assert np.array_equal(found[0].rows["items"], again["items"])
 
 
-def test_a_call_that_fails_at_one_shard_is_over_at_all_before_it_says_so() -> None:
+def test_failed_call_waits_for_all_shards_before_raising() -> None:
     handles, log = late_shards(3)
     client = RoutingClient(handles)
     handles[0].reached = {"p": 0}
@@ -288,7 +288,7 @@ def test_a_call_that_fails_at_one_shard_is_over_at_all_before_it_says_so() -> No
     assert client.all_positions() == ({"p": 1}, {"p": 0}, {"p": 1})
 
 
-def test_fences_and_the_end_reach_every_shard() -> None:
+def test_fence_and_close_reach_every_shard() -> None:
     handles = make_shards(3)
     client = RoutingClient(handles)
     client.fence({"p": 3, "q": 4})
@@ -297,7 +297,7 @@ def test_fences_and_the_end_reach_every_shard() -> None:
     assert all(handle.closed for handle in handles)
 
 
-def test_a_resuming_worker_starts_at_the_oldest_positions_and_knows_all() -> None:
+def test_resuming_worker_starts_at_the_oldest_of_all_shard_positions() -> None:
     handles = make_shards(3)
     handles[0].reached = {"a": 30, "b": 7}
     handles[1].reached = {"a": 10, "b": 7}
@@ -335,7 +335,7 @@ def test_a_batch_with_one_bad_number_reaches_no_shard(value: float) -> None:
     assert not any(handle.pushes for handle in handles)
 
 
-def test_arrays_that_do_not_belong_together_reach_no_shard() -> None:
+def test_inconsistent_arrays_reach_no_shard() -> None:
     handles = make_shards(2)
     client = RoutingClient(handles)
     fids = np.arange(3, dtype=np.uint64)
@@ -351,19 +351,19 @@ def test_arrays_that_do_not_belong_together_reach_no_shard() -> None:
 
 
 @pytest.mark.parametrize("shards", [1, 3])
-def test_errors_of_the_shards_come_through(shards: int) -> None:
+def test_shard_errors_propagate_to_the_caller(shards: int) -> None:
     with pytest.raises(UnknownTableError):
         RoutingClient(make_shards(shards)).pull({"nobody": np.arange(9, dtype=np.uint64)})
 
 
 @pytest.mark.parametrize("shards", [1, 3])
-def test_no_fids_have_no_rows_of_the_right_width(shards: int) -> None:
+def test_empty_pull_returns_zero_rows_of_the_correct_width(shards: int) -> None:
     client = RoutingClient(make_shards(shards))
     assert client.pull({"items": np.empty(0, np.uint64)})["items"].shape == (0, 3)
     assert client.pull({}) == {}
 
 
-def test_buckets_are_even() -> None:
+def test_fids_are_spread_evenly_over_buckets() -> None:
     for slot in (0, 3, 65_535):
         fids = np.arange(102_400, dtype=np.uint64) | np.uint64(slot << 48)
         counts = np.bincount(bucket_of(fids), minlength=1024)
@@ -372,14 +372,14 @@ def test_buckets_are_even() -> None:
 
 
 @given(shards=st.integers(1, 1024))
-def test_an_even_map_gives_every_shard_its_share(shards: int) -> None:
+def test_even_shard_map_balances_buckets_across_shards(shards: int) -> None:
     counts = np.bincount(even_shard_map(shards), minlength=shards)
     assert counts.max() - counts.min() <= 1
     assert counts.sum() == 1024
     assert (np.diff(even_shard_map(shards).astype(int)) >= 0).all()
 
 
-def test_impossible_maps_are_rejected() -> None:
+def test_invalid_shard_maps_are_rejected() -> None:
     for shards in (0, 1025):
         with pytest.raises(SpecError, match="buckets"):
             even_shard_map(shards)

@@ -13,7 +13,7 @@ def copy(target, target_at, source, source_at, n):
     copy_words(target, target_at, source, source_at, n)
 
 
-def test_it_copies_like_a_slice_assignment() -> None:
+def test_copy_words_matches_slice_assignment() -> None:
     source = np.random.default_rng(0).integers(1, 1 << 32, 80, dtype=np.uint32)
     source[5:8] = 0x7F80_0001  # signaling NaNs keep their bits
     for n in range(70):

@@ -34,7 +34,7 @@ def rows_of(times_s: list[int], clicked: list[bool]) -> np.ndarray:
     return rows[1:].view(np.float32)
 
 
-def test_words_of_a_row_are_its_counts() -> None:
+def test_counter_row_decodes_to_its_counts() -> None:
     rows = rows_of([0, 10, 1_800, 3_600, 5_400], [True, False, False, True, False])
     # Half of the pane before, and the two of this one.
     found = decode_counters(HOUR, rows, None, 5_400)
@@ -45,7 +45,7 @@ def test_words_of_a_row_are_its_counts() -> None:
     assert text == "views 4 in 1h; label 1 2 in 1h; first seen 1 d ago, last 1 d ago"
 
 
-def test_labels_are_called_by_their_names() -> None:
+def test_decoded_outcomes_use_the_label_names() -> None:
     inputs = tuple(
         FeatureDescription(name, "statistic", (("scale", "learned"), ("ids", ids)))
         for name, ids in [
@@ -58,7 +58,7 @@ def test_labels_are_called_by_their_names() -> None:
     assert found.outcomes == ("views", "add to cart")
 
 
-def test_means_are_those_of_the_numbers_that_were_added_up() -> None:
+def test_decoded_means_match_the_added_numbers() -> None:
     counter, numbers = WindowedCounters(1, (3_600,), ("stars",)), np.array([-2.5, 1e9, -7.25, 4.0])
     rows = np.zeros((2, counter.layout.width), np.uint32)
     at = counter.layout.counts_at + 2 * counter.layout.outcomes
@@ -73,7 +73,7 @@ def test_means_are_those_of_the_numbers_that_were_added_up() -> None:
     assert "mean stars 4 in 1h" in found.in_words(1, 0)
 
 
-def test_constants_are_those_of_the_kernels() -> None:
+def test_constants_match_the_kernels() -> None:
     for name in (
         *("TICK_S", "LAST", "FIRST", "TIMES"),
         *("PART_BITS", "FRACTION_BITS", "COUNT_PARTS", "PARTS"),

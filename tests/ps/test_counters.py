@@ -61,7 +61,7 @@ def row_of(counter: WindowedCounters, events: list[Event]) -> U32:
 
 
 @given(histories(2))
-def test_adding_what_was_counted_equals_counting_on(
+def test_adding_counter_rows_equals_counting_sequentially(
     reported: tuple[WindowedCounters, list[list[Event]]],
 ) -> None:
     counter, (before, after) = reported
@@ -70,7 +70,7 @@ def test_adding_what_was_counted_equals_counting_on(
 
 
 @given(histories(3))
-def test_rows_add_up_in_any_order_and_grouping(
+def test_row_addition_is_commutative_and_associative(
     reported: tuple[WindowedCounters, list[list[Event]]],
 ) -> None:
     counter, parts = reported
@@ -81,7 +81,7 @@ def test_rows_add_up_in_any_order_and_grouping(
 
 
 @given(histories(5))
-def test_nothing_is_the_sum_of_no_rows(
+def test_zero_row_is_the_identity_for_addition(
     reported: tuple[WindowedCounters, list[list[Event]]],
 ) -> None:
     counter, parts = reported
@@ -92,7 +92,7 @@ def test_nothing_is_the_sum_of_no_rows(
     assert whole.tolist() == row_of(counter, [event for part in parts for event in part]).tolist()
 
 
-def test_counts_stop_where_a_push_would_reject_them() -> None:
+def test_counts_saturate_at_the_push_limit() -> None:
     counter = WindowedCounters(2, (10, 60))
     row = row_of(counter, [Event(7, (True,), 5)] * 3)
     for _ in range(40):
@@ -102,7 +102,7 @@ def test_counts_stop_where_a_push_would_reject_them() -> None:
 
 
 @given(st.lists(numbers | st.just(math.nan), min_size=1))
-def test_a_number_is_counted_as_a_row_of_it_alone(given: list[float]) -> None:
+def test_number_encoding_matches_a_single_event_row(given: list[float]) -> None:
     counter = WindowedCounters(1, (10,), ("rating",))
     for number, parts in zip(given, parts_of(np.array(given)), strict=True):
         event = Event(1, numbers=(None if math.isnan(number) else number,))
@@ -114,7 +114,7 @@ def test_a_number_is_counted_as_a_row_of_it_alone(given: list[float]) -> None:
         )
 
 
-def test_sums_neither_overflow_nor_leave_what_a_push_takes() -> None:
+def test_sums_do_not_overflow_or_exceed_the_push_limit() -> None:
     counter = WindowedCounters(1, (10,), ("rating",))
     for number in (LARGEST_NUMBER, -LARGEST_NUMBER):
         row = row_of(counter, [Event(7, numbers=(number,))])
@@ -129,7 +129,7 @@ def test_sums_neither_overflow_nor_leave_what_a_push_takes() -> None:
         assert max(parts) < 1 << 30
 
 
-def test_a_rule_is_read_back_from_a_store_of_this_release_or_an_earlier_one() -> None:
+def test_counter_rule_loads_from_current_and_earlier_release_stores() -> None:
     for rule, released in (
         (WindowedCounters(2, (10, 60)), "tally of 2 over 10, 60 s"),
         (
@@ -144,6 +144,6 @@ def test_a_rule_is_read_back_from_a_store_of_this_release_or_an_earlier_one() ->
 
 
 @pytest.mark.parametrize("window_s", [8, 11])
-def test_a_window_that_no_tick_divides_is_rejected(window_s: int) -> None:
+def test_window_not_divisible_by_any_tick_is_rejected(window_s: int) -> None:
     with pytest.raises(SpecError, match="give an even number of seconds, 10 or more"):
         WindowedCounters(2, (window_s,))

@@ -23,7 +23,7 @@ from trilith.ps.table import TableSpec
 FIELDS = 6
 
 
-def test_the_correction_is_that_of_the_outer_product_hessian():
+def test_correction_matches_the_outer_product_hessian():
     rng = np.random.default_rng(1)
     grads, pulled = rng.normal(0, 0.3, (2, 50, 5)).astype(np.float32)
     now = pulled + rng.normal(0, 0.02, pulled.shape).astype(np.float32)
@@ -56,7 +56,7 @@ def test_the_correction_is_bounded(gradient, move):
 
 
 @pytest.mark.parametrize("optimizer", [Sgd(), AdaGrad(), Adam(), FtrlProximal()])
-def test_concurrent_pushes_make_the_dense_step_of_one_large_batch(optimizer):
+def test_concurrent_pushes_equal_the_dense_step_of_one_large_batch(optimizer):
     rng = np.random.default_rng(2)
     many, single = (DenseStore([DenseSpec("w", (7,), optimizer, 0.1)], seed=1) for _ in range(2))
     for step in range(3):
@@ -120,7 +120,7 @@ def test_sixteen_delayed_workers_diverge_only_without_compensation():
     assert trained(16, compensates=False)[0] > 1.2 * alone
 
 
-def test_a_delayed_push_survives_the_wire():
+def test_delayed_push_round_trips_through_serialization():
     grads = np.ones((3, 2), np.float32)
     rows = RowGradients(
         np.arange(3, dtype=np.uint64), grads, np.ones(3, np.uint32), np.float32([1, 2, 3])

@@ -30,7 +30,7 @@ def rows(change: TableDelta) -> dict[int, tuple[int, bytes, bytes]]:
     }
 
 
-def test_a_million_keys_between_two_seals_are_all_handed_over() -> None:
+def test_million_keys_changed_between_seals_are_all_in_the_delta() -> None:
     """Monolith drops the rest once its list of touched keys is full, and sends no deletions."""
     n = 1_000_000
     spec = TableSpec("t", 1, Sgd(learning_rate=1.0), capacity_rows=n)
@@ -53,7 +53,7 @@ def test_a_million_keys_between_two_seals_are_all_handed_over() -> None:
     assert len(table.seal().fids) == 0
 
 
-def test_a_reader_of_deltas_has_what_the_table_has() -> None:
+def test_applying_deltas_reproduces_the_table() -> None:
     rng = np.random.default_rng(2)
     table, reader = Table(SPEC), Table(SPEC)
     for step in range(60):
@@ -69,7 +69,7 @@ def test_a_reader_of_deltas_has_what_the_table_has() -> None:
             assert rows(reader.export()) == rows(table.export())
 
 
-def test_a_fid_that_left_and_came_back_is_in_both_lists() -> None:
+def test_removed_and_recreated_fid_is_listed_as_removed_and_written() -> None:
     table, reader = Table(SPEC), Table(SPEC)
     fids = fids_of([1, 2, 3])
     table.push(gradients(fids, 1.0, 5), now_s=3)
@@ -83,7 +83,7 @@ def test_a_fid_that_left_and_came_back_is_in_both_lists() -> None:
     assert rows(reader.export()) == rows(table.export())
 
 
-def test_a_fid_that_came_and_left_is_only_listed_as_gone() -> None:
+def test_created_and_removed_fid_is_listed_only_as_removed() -> None:
     table = Table(SPEC)
     table.push(gradients(fids_of([1, 2]), 1.0, 5), now_s=3)
     table.remove(fids_of([2]))
@@ -93,7 +93,7 @@ def test_a_fid_that_came_and_left_is_only_listed_as_gone() -> None:
     assert empty.fids.size == empty.removed.size == 0
 
 
-def test_an_export_takes_nothing_from_the_next_seal() -> None:
+def test_export_does_not_affect_the_next_seal() -> None:
     table = Table(SPEC)
     table.push(gradients(fids_of(range(9)), 1.0, 5), now_s=3)
     table.remove(fids_of([4]))
@@ -104,7 +104,7 @@ def test_an_export_takes_nothing_from_the_next_seal() -> None:
     assert sealed.removed.tolist() == [4]
 
 
-def test_what_was_handed_over_never_changes() -> None:
+def test_sealed_delta_is_immutable() -> None:
     table = Table(SPEC)
     fids = fids_of(range(9))
     table.push(gradients(fids, 1.0, 5), now_s=3)
@@ -131,7 +131,7 @@ def test_a_reader_without_optimizer_state_reads_the_same_weights() -> None:
     assert reader.allocated_bytes < table.allocated_bytes
 
 
-def test_more_removals_than_there_was_room_for_at_first() -> None:
+def test_removal_list_grows_beyond_its_initial_capacity() -> None:
     table = Table(TableSpec("t", 1, Sgd(1.0), slots=(SlotPolicy(1, ttl_s=1),), capacity_rows=9_000))
     fids = fids_of(range(8_000), slot=1)
     table.push(gradients(fids), now_s=0)

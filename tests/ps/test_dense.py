@@ -22,7 +22,7 @@ def ones() -> dict[str, np.ndarray]:
     return {spec.name: np.ones(spec.shape, np.float32) for spec in SPECS}
 
 
-def test_variables_start_by_seed_and_name_alone() -> None:
+def test_initial_values_depend_only_on_seed_and_name() -> None:
     first = DenseStore(SPECS, seed=7).values()
     other_order = DenseStore(reversed(SPECS), seed=7).values()
     assert all(np.array_equal(first[name], other_order[name]) for name in first)
@@ -46,7 +46,7 @@ def test_values_have_their_shapes_and_belong_to_the_caller() -> None:
     assert not store.values()["b"].any()
 
 
-def test_a_variable_moves_as_a_row_of_its_size_would() -> None:
+def test_dense_variable_is_updated_like_a_row_of_the_same_size() -> None:
     store = DenseStore([DenseSpec("w", (2, 5), AdaGrad())], seed=1)
     row = Variable(AdaGrad(), 10)
     rng = np.random.default_rng(1)
@@ -57,7 +57,7 @@ def test_a_variable_moves_as_a_row_of_its_size_would() -> None:
     assert store.values()["w"].tobytes() == row.weights.tobytes()
 
 
-def test_a_transposed_gradient_is_read_by_its_meaning() -> None:
+def test_transposed_gradient_equals_its_contiguous_copy() -> None:
     left, right = (DenseStore([DenseSpec("w", (2, 3), Sgd(1.0))], seed=1) for _ in range(2))
     grads = np.arange(6, dtype=np.float32).reshape(3, 2).T
     left.apply({"w": grads})
@@ -65,7 +65,7 @@ def test_a_transposed_gradient_is_read_by_its_meaning() -> None:
     assert np.array_equal(left.values()["w"], right.values()["w"])
 
 
-def test_a_seal_names_what_moved_since_the_last() -> None:
+def test_seal_lists_variables_changed_since_the_last_seal() -> None:
     store = DenseStore(SPECS, seed=7)
     assert list(store.seal()) == ["w", "b", "scalar"]  # where they start
     assert store.seal() == {}
@@ -75,7 +75,7 @@ def test_a_seal_names_what_moved_since_the_last() -> None:
     assert list(store.export()) == ["w", "b", "scalar"]
 
 
-def test_an_export_leaves_what_moved_to_the_next_seal() -> None:
+def test_export_leaves_pending_changes_for_the_next_seal() -> None:
     store = DenseStore(SPECS, seed=7)
     store.seal()
     store.apply({"b": np.ones(4, np.float32)})
@@ -83,7 +83,7 @@ def test_an_export_leaves_what_moved_to_the_next_seal() -> None:
     assert list(store.seal()) == ["b"]
 
 
-def test_a_restored_store_goes_on_like_the_one_it_came_from() -> None:
+def test_restored_store_trains_like_the_original() -> None:
     left, right = DenseStore(SPECS, seed=7), DenseStore(SPECS, seed=8)
     left.apply(ones())
     right.restore(left.export())
@@ -123,7 +123,7 @@ def test_restoring_another_shape_or_optimizer_changes_nothing() -> None:
     assert np.array_equal(store.values()["w"], before["w"])
 
 
-def test_impossible_specs_are_rejected() -> None:
+def test_invalid_specs_are_rejected() -> None:
     with pytest.raises(SpecError, match="name"):
         DenseSpec("", (1,), Sgd())
     with pytest.raises(SpecError, match="every dimension must be at least 1"):

@@ -70,7 +70,7 @@ def test_weights_and_state_do_not_depend_on_the_number_of_shards(optimizer, give
 
 
 @pytest.mark.usefixtures("small_threshold")
-def test_delayed_gradients_move_slices_as_they_move_the_whole_variable() -> None:
+def test_delayed_gradients_update_slices_like_the_whole_variable() -> None:
     found = []
     for count in (1, 3):
         shards = shards_of(count, DenseSpec("large", SHAPE, Adam(), init_scale=0.5))
@@ -115,7 +115,7 @@ def test_an_invalid_gradient_changes_no_slice() -> None:
     assert state_of(shards) == before
 
 
-def test_a_key_identifies_its_slice_and_no_variable_has_such_a_name() -> None:
+def test_slice_keys_are_unique_and_cannot_collide_with_variable_names() -> None:
     piece = Slice("layers[0].weight", SHAPE, 2, 3)
     assert slice_of(piece.key) == piece
     assert slice_of(piece.name) is None

@@ -58,7 +58,7 @@ WRONG: dict[str, tuple[Callable[[ExamplePush], ExamplePush], type[PsError]]] = {
 
 
 @pytest.mark.parametrize("what", WRONG)
-def test_examples_that_cannot_be_learned_from_change_nothing(what: str) -> None:
+def test_invalid_examples_change_nothing(what: str) -> None:
     spoil, error = WRONG[what]
     shard, stream = shard_of(), Stream(13)
     shard.learn_examples(stream.examples(0, 100))
@@ -88,7 +88,7 @@ def test_arrays_need_not_be_contiguous() -> None:
     assert other.digest() == plain.digest()
 
 
-def test_a_prediction_that_is_not_a_number_teaches_nothing() -> None:
+def test_nan_prediction_causes_no_update() -> None:
     """Infinite logits of both signs: reachable only with absurd rates, and still no NaN is kept."""
     sgd = Sgd(1e6)
     dense = (DenseSpec("linear", (1 + INPUTS,), sgd),)
@@ -117,13 +117,13 @@ def test_a_prediction_that_is_not_a_number_teaches_nothing() -> None:
     assert reader.digest() == shard.digest()
 
 
-def test_only_rows_of_one_weight_from_zero_will_do() -> None:
+def test_per_example_training_requires_zero_initialized_rows_of_width_one() -> None:
     for changes in ({"width": 2}, {"initializer": Initializer("normal", 0.1)}):
         with pytest.raises(SpecError):
             shard_of(**changes).learn_examples(Stream(1).examples(0, 10))
 
 
-def test_no_examples_are_a_batch_too() -> None:
+def test_empty_batch_is_accepted() -> None:
     shard = shard_of()
     stream = Stream(15)
     nothing = replace(stream.examples(0, 0), spans=(Span("p", 0, 10),))

@@ -31,7 +31,9 @@ from trilith.ps.table import SlotPolicy, TableSpec
 @pytest.mark.parametrize("weighted", [False, True], ids=["equal", "weighted"])
 @pytest.mark.parametrize("ragged", [False, True], ids=["one each", "lists"])
 @pytest.mark.parametrize(("dim", "admit_after"), [(0, 3), (4, 1), (4, 3), (7, 1), (8, 3), (21, 1)])
-def test_it_is_the_filter(dim: int, ragged: bool, weighted: bool, admit_after: int) -> None:
+def test_per_example_training_matches_the_reference_kalman_filter(
+    dim: int, ragged: bool, weighted: bool, admit_after: int
+) -> None:
     log = Log(dim, 300, ragged, weighted)
     slots = tuple(SlotPolicy(f + 1, admission=AdmitAfter(admit_after)) for f in range(FIELDS))
     shard = shard_of(dim, slots if admit_after > 1 else ())
@@ -57,7 +59,7 @@ def test_it_is_the_filter(dim: int, ragged: bool, weighted: bool, admit_after: i
 
 
 @pytest.mark.parametrize("loss", [FAKE_NEGATIVE_WEIGHTED, FAKE_NEGATIVE_CALIBRATION])
-def test_by_another_loss_it_is_the_same_filter(loss: int) -> None:
+def test_other_losses_match_the_reference_kalman_filter(loss: int) -> None:
     log, shard = Log(5, 300, ragged=True, weighted=True), shard_of(4)
     reference = Filter(4, shard_of(4), loss=loss)
     found = shard.learn_examples(replace(log.examples(0, 300), loss=loss))
@@ -71,7 +73,7 @@ def test_by_another_loss_it_is_the_same_filter(loss: int) -> None:
 
 @pytest.mark.parametrize("scale", [0.3, 1.0, 500.0])
 @pytest.mark.parametrize("loss", [WEIGHTED_LOGISTIC, POISSON, SQUARED])
-def test_from_numbers_it_learns_as_the_reference_does(loss: int, scale: float) -> None:
+def test_regression_training_matches_the_reference(loss: int, scale: float) -> None:
     log, shard = Log(6, 300, ragged=True, weighted=True), shard_of(4)
     rng = np.random.default_rng(6)
     labels = (scale * rng.gamma(0.5, 2.0, log.size) * (1 + log.labels)).astype(np.float32)
@@ -115,7 +117,7 @@ def test_a_run_of_steps_equals_one_push_for_each_example(dim: int, admit_after: 
     assert (stepped.positions(), stepped.trained.records) == ({"p": log.size}, log.size)
 
 
-def test_only_a_filter_learns_from_numbers_by_example() -> None:
+def test_per_example_regression_requires_kalman_and_label_statistics() -> None:
     log, shard = Log(1, 10, ragged=False, weighted=False), shard_of(0)
     examples = replace(log.examples(0, 10), loss=SQUARED, known="nothing")
     with pytest.raises(ShapeError, match="needs the dense variable 'nothing'"):
@@ -128,7 +130,7 @@ def test_only_a_filter_learns_from_numbers_by_example() -> None:
 
 @settings(deadline=None, max_examples=20)
 @given(seed=st.integers(0, 1_000), cut=st.integers(1, 99))
-def test_how_a_stream_is_cut_into_batches_changes_nothing(seed: int, cut: int) -> None:
+def test_training_is_independent_of_batch_boundaries(seed: int, cut: int) -> None:
     log = Log(seed, 100, ragged=True, weighted=True)
     whole, parts = shard_of(4), shard_of(4)
     whole.learn_examples(log.examples(0, 100))
@@ -139,7 +141,7 @@ def test_how_a_stream_is_cut_into_batches_changes_nothing(seed: int, cut: int) -
     )
 
 
-def test_a_rate_of_one_in_a_thousand_is_found_and_stays() -> None:
+def test_rate_of_one_in_a_thousand_is_learned_and_stays_stable() -> None:
     """Means near 0 have room for the smallest steps."""
     shard = shard_of(0)
     n = 200_000
@@ -165,7 +167,7 @@ def test_a_rate_of_one_in_a_thousand_is_found_and_stays() -> None:
     assert shard.pull_dense()[BASE_RATE][1] == pytest.approx(1e-3, rel=0.01)
 
 
-def test_examples_of_other_fields_are_rejected() -> None:
+def test_examples_with_mismatched_fields_are_rejected() -> None:
     shard = shard_of(0)
     log = Log(1, 10, ragged=True, weighted=False)
     examples = log.examples(0, 10)

@@ -23,14 +23,14 @@ def make(ttl_s: int | None = 10, capacity_rows: int = 5_000) -> Table:
 
 
 @pytest.mark.parametrize(("now_s", "left"), [(0, 1), (109, 1), (110, 1), (111, 0)])
-def test_a_row_leaves_once_more_than_its_time_to_live_has_passed(now_s: int, left: int) -> None:
+def test_row_expires_once_its_ttl_is_exceeded(now_s: int, left: int) -> None:
     table = make()
     table.push(gradients(fids_of([5], slot=1)), now_s=100)
     assert table.expire(now_s=now_s, budget_rows=100) == 1 - left
     assert len(table) == left
 
 
-def test_each_slot_has_its_own_time() -> None:
+def test_each_slot_has_its_own_ttl() -> None:
     table = make()
     fids = np.concatenate([fids_of(range(100), slot) for slot in (0, 1, 2)])
     table.push(gradients(fids), now_s=0)
@@ -40,7 +40,7 @@ def test_each_slot_has_its_own_time() -> None:
     assert len(table) == 100
 
 
-def test_what_is_seen_again_stays() -> None:
+def test_row_seen_again_does_not_expire() -> None:
     table = make()
     table.push(gradients(fids_of(range(10), slot=1)), now_s=0)
     table.push(gradients(fids_of(range(5), slot=1)), now_s=8)
@@ -48,7 +48,7 @@ def test_what_is_seen_again_stays() -> None:
     assert table.contains(fids_of(range(10), slot=1)).tolist() == [True] * 5 + [False] * 5
 
 
-def test_the_largest_times_do_not_wrap() -> None:
+def test_maximum_timestamps_do_not_overflow() -> None:
     table = make(ttl_s=(1 << 32) - 1)
     table.push(gradients(fids_of([5], slot=1)), now_s=(1 << 32) - 2)
     assert table.expire(now_s=(1 << 32) - 1, budget_rows=100) == 0
@@ -61,7 +61,7 @@ def test_the_largest_times_do_not_wrap() -> None:
 
 
 @pytest.mark.parametrize("budget_rows", [1, 7, 64, 999, 1_000, 5_000])
-def test_the_hand_comes_round_whatever_the_budget(budget_rows: int) -> None:
+def test_expiry_sweep_covers_all_rows_with_any_budget(budget_rows: int) -> None:
     table = make()
     table.push(gradients(fids_of(range(1_000), slot=1)), now_s=0)
     calls = freed = 0
@@ -74,7 +74,7 @@ def test_the_hand_comes_round_whatever_the_budget(budget_rows: int) -> None:
     assert calls == -(-1_000 // budget_rows)
 
 
-def test_expiry_as_plain_python_would() -> None:
+def test_expiry_matches_a_python_reference() -> None:
     """Random times, a moving hand, and rows that come in between."""
     rng = np.random.default_rng(8)
     table = make(ttl_s=20)
@@ -89,7 +89,7 @@ def test_expiry_as_plain_python_would() -> None:
         assert sorted(identities.tolist()) == sorted(seen)
 
 
-def test_a_table_where_nothing_expires_looks_at_nothing() -> None:
+def test_table_without_a_ttl_skips_the_expiry_scan() -> None:
     table = Table(TableSpec("t", 1, Sgd(1.0), capacity_rows=100))
     table.push(gradients(fids_of(range(10))), now_s=0)
     assert table.expire(now_s=1 << 31, budget_rows=100) == 0

@@ -22,7 +22,7 @@ floats = hnp.arrays(
 
 
 @given(floats, st.booleans())
-def test_nothing_but_finite_numbers_within_the_limit_pass(grads: F32, turned: bool) -> None:
+def test_only_finite_gradients_within_the_limit_are_accepted(grads: F32, turned: bool) -> None:
     grads = grads.T if turned else grads
     if (np.abs(grads) <= np.float32(GRADIENT_LIMIT)).all():
         check_gradient("here", grads)
@@ -31,5 +31,5 @@ def test_nothing_but_finite_numbers_within_the_limit_pass(grads: F32, turned: bo
         check_gradient("here", grads)
 
 
-def test_no_numbers_are_fine() -> None:
+def test_empty_gradients_are_accepted() -> None:
     check_gradient("here", np.empty((0, 4), np.float32))

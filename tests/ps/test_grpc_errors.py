@@ -10,7 +10,7 @@ from trilith.base.rpc.metadata import shortened
 
 
 @pytest.mark.parametrize("sign", ["a", "%", "\n", "é", "😀"])
-def test_a_message_fits_into_a_header_whatever_its_signs(sign: str) -> None:
+def test_error_message_with_any_characters_fits_in_a_header(sign: str) -> None:
     found = shortened(f"not known: {sign * 5_000}")
     assert found.startswith(f"not known: {sign * 100}")
     assert found.endswith("...")
@@ -18,6 +18,6 @@ def test_a_message_fits_into_a_header_whatever_its_signs(sign: str) -> None:
     assert len(quote(found, safe=" :.")) <= 2_100
 
 
-def test_a_short_message_stays_as_it_is() -> None:
+def test_short_error_message_is_unchanged() -> None:
     assert shortened("100 % of 'é'") == "100 % of 'é'"
     assert shortened("half of a pair: \ud83d") == "half of a pair: ?"

@@ -40,7 +40,7 @@ def check_whole(table: Table, fids: np.ndarray, absent: np.ndarray) -> None:
     assert sorted(everything.fids.tolist()) == sorted(fids.tolist())
 
 
-def test_the_hash_in_these_tests_is_the_kernels() -> None:
+def test_reference_hash_matches_the_kernel_hash() -> None:
     rng = np.random.default_rng(1)
     edges = fids_of([0, 1, (1 << 64) - 1])
     fids = np.concatenate([edges, rng.integers(0, 1 << 64, 1_000, dtype=np.uint64)])
@@ -61,7 +61,7 @@ def test_keys_are_found_through_every_split(batch: int) -> None:
     assert counter(table, index.N_LINES) > index.FIRST_LINES
 
 
-def test_a_hundred_thousand_keys_fill_their_lines_well() -> None:
+def test_hundred_thousand_keys_give_a_high_load_factor() -> None:
     table = make(150_000)
     rng = np.random.default_rng(3)
     fids = np.unique(rng.integers(0, 1 << 64, 125_000, dtype=np.uint64))
@@ -103,7 +103,7 @@ ADVERSARIES = {
 
 
 @pytest.mark.parametrize("name", ADVERSARIES)
-def test_keys_made_to_collide_are_all_found_and_all_leave(name: str) -> None:
+def test_colliding_keys_can_all_be_found_and_removed(name: str) -> None:
     """The first of these once ran the index past its memory."""
     table = make(1_000)
     chosen = fids_of(ADVERSARIES[name])
@@ -122,7 +122,7 @@ def test_keys_made_to_collide_are_all_found_and_all_leave(name: str) -> None:
     check_whole(table, others, chosen)
 
 
-def test_forced_splits_stay_within_what_was_reserved() -> None:
+def test_forced_splits_stay_within_reserved_memory() -> None:
     capacity_rows = 1_000
     table = make(capacity_rows)
     table.push(gradients(fids_of(same_line_and_tag(capacity_rows))), now_s=0)

@@ -84,7 +84,7 @@ def test_the_kernel_equals_plain_python(initializer: Initializer) -> None:
     [(UNIFORM, 1 / 3, 1.8, 1.0), (NORMAL, 1.0, 2.9, 6.0)],
     ids=["uniform", "normal"],
 )
-def test_moments(
+def test_initial_values_have_the_expected_moments(
     initializer: Initializer, variance: float, kurtosis: float, largest: float
 ) -> None:
     numbers = rows(initializer, range(40_000), 16).astype(np.float64)
@@ -113,18 +113,18 @@ def test_columns_rows_and_seeds_are_not_correlated(initializer: Initializer) -> 
 
 
 @pytest.mark.parametrize("initializer", [UNIFORM, NORMAL], ids=lambda i: i.kind)
-def test_a_row_is_the_same_wherever_it_is_written(initializer: Initializer) -> None:
+def test_initial_row_is_independent_of_its_location(initializer: Initializer) -> None:
     together = rows(initializer, range(100), 17)
     for fid in range(100):
         alone = rows(initializer, range(fid, fid + 1), 17, offset=fid % 7)
         assert alone.tobytes() == together[fid].tobytes()
 
 
-def test_a_wider_row_begins_like_a_narrow_one() -> None:
+def test_narrow_row_is_a_prefix_of_a_wider_row() -> None:
     assert np.array_equal(rows(NORMAL, range(10), 16)[:, :4], rows(NORMAL, range(10), 4))
 
 
-def test_the_scale_only_scales() -> None:
+def test_scale_only_multiplies_the_values() -> None:
     assert np.array_equal(
         rows(Initializer("normal", 0.25), range(10), 8), 0.25 * rows(NORMAL, range(10), 8)
     )
@@ -137,7 +137,7 @@ def test_leading_zeros_do_not_shift_the_rest() -> None:
     assert not rows(Initializer("uniform", 1.0, leading_zeros=9), range(10), 8).any()
 
 
-def test_zeros_are_zeros() -> None:
+def test_zeros_initializer_gives_zeros() -> None:
     assert rows(Initializer(), range(10), 8).tobytes() == bytes(320)
 
 
@@ -151,6 +151,6 @@ def test_zeros_are_zeros() -> None:
         ({"kind": "normal", "scale": 1.0, "leading_zeros": -1}, "leading_zeros"),
     ],
 )
-def test_impossible_settings_are_rejected(settings: dict[str, object], says: str) -> None:
+def test_invalid_settings_are_rejected(settings: dict[str, object], says: str) -> None:
     with pytest.raises(SpecError, match=says):
         Initializer(**settings)  # type: ignore[arg-type]

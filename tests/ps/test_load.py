@@ -45,7 +45,9 @@ def none_changed(table: Table) -> bool:
 @pytest.mark.parametrize("fresh", [False, True])
 @pytest.mark.parametrize("reserved", [0, 100, 20_000, 1 << 40])
 @pytest.mark.parametrize("rows", [0, 1, 31, 32, 33, 65, 20_000])
-def test_loaded_rows_are_the_rows_and_no_change(rows: int, reserved: int, fresh: bool) -> None:
+def test_loaded_rows_match_the_source_and_are_not_marked_changed(
+    rows: int, reserved: int, fresh: bool
+) -> None:
     original = taught(fids_of(range(rows)))
     table = Table(SPEC)
     table.reserve_rows(reserved)
@@ -61,7 +63,7 @@ def test_loaded_rows_are_the_rows_and_no_change(rows: int, reserved: int, fresh:
 
 
 @pytest.mark.parametrize("fids", [same_line_and_tag(300), same_lines(60, 14)], ids=["tag", "lines"])
-def test_keys_made_to_collide_are_loaded_all_the_same(fids: list[int]) -> None:
+def test_colliding_keys_are_loaded(fids: list[int]) -> None:
     original = taught(fids_of(fids))
     table = Table(SPEC)
     table.reserve_rows(len(fids))
@@ -70,7 +72,7 @@ def test_keys_made_to_collide_are_loaded_all_the_same(fids: list[int]) -> None:
     assert table.contains(fids_of(fids)).all()
 
 
-def test_a_reserved_index_does_not_grow_under_what_it_was_reserved_for() -> None:
+def test_index_does_not_grow_within_its_reserved_capacity() -> None:
     table = Table(SPEC)
     table.reserve_rows(50_000)
     lines = int(table._rows.arrays.counters[index.N_LINES])
@@ -83,7 +85,7 @@ def test_a_reserved_index_does_not_grow_under_what_it_was_reserved_for() -> None
     assert table.contains(fids_of(range(60_000))).all()
 
 
-def test_loading_removes_first_and_overwrites_what_is_there() -> None:
+def test_load_applies_removals_first_and_overwrites_existing_rows() -> None:
     table = taught(fids_of(range(100)))
     table.forget_changes()
     later = taught(fids_of(range(50, 150)))
@@ -95,7 +97,7 @@ def test_loading_removes_first_and_overwrites_what_is_there() -> None:
     assert none_changed(table)
 
 
-def test_what_changed_before_a_load_stays_changed() -> None:
+def test_load_preserves_earlier_pending_changes() -> None:
     table = taught(fids_of(range(10)))
     table.remove(fids_of([3]))
     table.load(taught(fids_of(range(5, 20))).export())
@@ -115,7 +117,7 @@ def test_a_load_that_does_not_fit_is_rejected() -> None:
     assert len(small) == 0
 
 
-def test_arrays_may_be_read_only_strided_or_out_of_line() -> None:
+def test_load_accepts_read_only_strided_and_unaligned_arrays() -> None:
     """As they come out of a file: none of them may compile a kernel of its own."""
     original = taught(fids_of(range(500)))
     change = original.export()
@@ -143,7 +145,7 @@ def test_forgotten_changes_are_not_sealed_but_later_ones_are() -> None:
     assert (change.fids.tolist(), change.removed.tolist()) == ([5], [])
 
 
-def test_a_counter_is_carried_on() -> None:
+def test_restored_counters_continue_counting() -> None:
     spec = TableSpec("t", 1, Sgd(1.0), slots=(SlotPolicy(1, ttl_s=5),), capacity_rows=100)
     table, heir = Table(spec), Table(spec)
     table.push(gradients(fids_of(range(10), slot=1)), now_s=0)

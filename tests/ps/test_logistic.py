@@ -59,13 +59,13 @@ def check(shard: Shard, stream: Stream, reference: Reference, found: F32, *, val
     ],
     ids=["plain", "one each", "repeats within", "hundreds each", "all new", "more than a run"],
 )
-def test_it_is_algorithm_1(stream: Stream, values: bool) -> None:
+def test_training_matches_the_reference_algorithm(stream: Stream, values: bool) -> None:
     shard = shard_of()
     found = learn(shard, stream, 64, values=values)
     check(shard, stream, Reference(), found, values=values)
 
 
-def test_a_model_beneath_counts_in_each_prediction() -> None:
+def test_base_model_logits_are_added_to_each_prediction() -> None:
     stream, reference = Stream(7), Reference()
     beneath = np.random.default_rng(7).normal(0, 2, stream.size).astype(np.float32)
     examples = replace(stream.examples(0, stream.size), logits=beneath)
@@ -109,7 +109,7 @@ def test_a_row_made_by_one_example_is_seen_by_the_next() -> None:
 
 
 @pytest.mark.parametrize("admission", [None, AdmitAfter(2)])
-def test_how_the_stream_is_cut_makes_no_difference(admission: AdmitAfter | None) -> None:
+def test_training_is_independent_of_batch_boundaries(admission: AdmitAfter | None) -> None:
     slots = () if admission is None else (SlotPolicy(1, admission=admission),)
     stream = Stream(8)
     shards = [shard_of(slots=slots) for _ in range(4)]
@@ -118,7 +118,7 @@ def test_how_the_stream_is_cut_makes_no_difference(admission: AdmitAfter | None)
     assert len({shard.digest() for shard in shards}) == 1
 
 
-def test_a_batch_sent_twice_is_learned_once() -> None:
+def test_duplicate_batch_is_applied_once() -> None:
     shard, stream = shard_of(), Stream(9)
     learn(shard, stream, 100)
     before = shard.digest()
@@ -126,7 +126,7 @@ def test_a_batch_sent_twice_is_learned_once() -> None:
     assert shard.digest() == before
 
 
-def test_poisson_admission_draws_the_same_again() -> None:
+def test_poisson_admission_is_deterministic() -> None:
     slots = (SlotPolicy(1, admission=AdmitWithProbability(0.3)),)
     shards = [shard_of(slots=slots) for _ in range(2)]
     found = [learn(shard, Stream(10), 50) for shard in shards]
@@ -135,7 +135,7 @@ def test_poisson_admission_draws_the_same_again() -> None:
     assert shards[0].digest() == shards[1].digest()
 
 
-def test_evicted_in_the_middle_of_an_example_is_not_written_through() -> None:
+def test_fid_evicted_mid_example_does_not_update_its_reused_row() -> None:
     """A new fid takes the row of another fid of the same example; that one must not learn in it.
 
     With SGD of rate 1 and an example that is predicted at 1/2, every fid that has learned once
@@ -176,7 +176,7 @@ def test_evicted_in_the_middle_of_an_example_is_not_written_through() -> None:
     assert table_now.contains(fids_of([2, 3, 4])).tolist() == [False, True, True]
 
 
-def test_eviction_in_mid_run_leaves_a_sound_table() -> None:
+def test_eviction_mid_batch_leaves_the_table_consistent() -> None:
     stream = Stream(11, size=500, longest=20, vocabulary=2_000)
     shard = shard_of(capacity_rows=100, on_full="evict")
     found = learn(shard, stream, 37)
@@ -188,7 +188,7 @@ def test_eviction_in_mid_run_leaves_a_sound_table() -> None:
     assert stats.rows_admitted - stats.rows_evicted == 100
 
 
-def test_a_new_fid_that_comes_often_fits_a_nearly_full_table() -> None:
+def test_frequent_new_fid_fits_in_a_nearly_full_table() -> None:
     shard, stream = shard_of(capacity_rows=1), Stream(12, size=50, longest=5, vocabulary=1)
     learn(shard, stream, 50)
     assert len(shard.table("t")) == 1
@@ -209,7 +209,7 @@ def test_a_new_fid_that_comes_often_fits_a_nearly_full_table() -> None:
     ],
     ids=["plain", "counted", "drawn", "own rate", "expiring", "evicting", "sgd"],
 )
-def test_where_fids_differ_the_faster_path_gives_the_same_bytes(changes: dict[str, object]) -> None:
+def test_distinct_fid_fast_path_is_bit_identical(changes: dict[str, object]) -> None:
     """Examples of up to forty fids, none of them twice in one."""
     stream = Stream(16, longest=40, vocabulary=700)
     for i in range(stream.size):

@@ -51,7 +51,7 @@ def together(*rows: F32) -> bytes:
 
 @given(ENTRIES, ENTRIES, ENTRIES)
 @settings(max_examples=300)
-def test_rows_together_are_the_latest_of_all_entries_in_any_order(
+def test_merged_rows_keep_the_latest_entries_in_any_order(
     one: set[Entry], other: set[Entry], third: set[Entry]
 ) -> None:
     a, b, c = map(row, (one, other, third))
@@ -60,13 +60,13 @@ def test_rows_together_are_the_latest_of_all_entries_in_any_order(
 
 
 @given(ENTRIES, ENTRIES)
-def test_entries_that_come_again_change_nothing(one: set[Entry], other: set[Entry]) -> None:
+def test_duplicate_entries_change_nothing(one: set[Entry], other: set[Entry]) -> None:
     a, b = row(one), row(other)
     assert together(a, b, b, a) == together(a, b)
 
 
 @given(ENTRY_KEYS, ENTRY_KEYS)
-def test_the_later_of_two_vectors_stays_in_either_order(one: Entry, other: Entry) -> None:
+def test_newer_vector_wins_in_either_merge_order(one: Entry, other: Entry) -> None:
     a, b = row([one], 1), row([other], 1)
     assert latest(a, b).tobytes() == latest(b, a).tobytes() == row([one, other], 1).tobytes()
 

@@ -35,7 +35,7 @@ def train(shard, steps):
 
 
 @pytest.mark.parametrize("evicts", [False, True])
-def test_three_times_the_ids_that_fit_with_restarts_at_the_limit(evicts):
+def test_memory_limit_holds_with_three_times_too_many_ids_and_restarts(evicts):
     spec = replace(SPEC, evicts=evicts)
     shard, standby = Shard(spec), Shard(spec)
     for end in (150, 200, 299):
@@ -56,7 +56,7 @@ def test_three_times_the_ids_that_fit_with_restarts_at_the_limit(evicts):
 
 
 @pytest.mark.parametrize("change", [{"on_full": "evict"}, {"is_served": False}])
-def test_one_table_evicts_while_another_refuses(change):
+def test_one_table_evicts_while_another_rejects_new_ids(change):
     shard = train(Shard(replace(SPEC, tables=(ROWS, replace(STATE, **change)))), range(199))
     assert [table.rows_evicted for table in shard.stats().tables.values()] == [0, 1_000]
 
@@ -67,7 +67,7 @@ def test_a_copy_of_a_full_shard_keeps_the_limit(monkeypatch):
     assert len(train(copy, range(150)).table("rows")) == 1_000
 
 
-def test_expired_rows_make_room_without_growth():
+def test_expired_rows_are_reused_without_memory_growth():
     rows = replace(ROWS, slots=(SlotPolicy(0, ttl_s=150),))
     table = train(Shard(replace(SPEC, tables=(rows, STATE))), range(600)).table("rows")
     assert table.stats().rows_admitted > 3_000
@@ -81,7 +81,7 @@ def test_a_full_shard_creates_no_embeddings_for_a_catalog():
     assert shard.table("rows").contains(update.fids).tolist() == [True, False]
 
 
-def test_a_shard_refuses_ids_before_its_addresses_run_out(monkeypatch):
+def test_shard_rejects_ids_before_exhausting_address_space(monkeypatch):
     monkeypatch.setattr(memory, "table_bytes", lambda: 68 * 500)
     assert len(train(Shard(SPEC), range(99)).table("rows")) == 450
 
@@ -95,7 +95,7 @@ def test_the_limit_of_the_job_overrides_that_of_the_process(own, is_shared, limi
     assert held.poll().status.memory_limit_bytes == limit
 
 
-def test_a_table_can_fill_its_machine_unless_addresses_are_scarce(monkeypatch):
+def test_table_can_use_all_memory_unless_address_space_is_limited(monkeypatch):
     monkeypatch.setattr(memory, "physical_memory_bytes", lambda: 96 << 30)
     monkeypatch.setattr(memory, "mapped_bytes", lambda: 0)
     assert memory.reserved_rows(ROWS) == 3 << 30
@@ -136,7 +136,7 @@ def push_counts(shard, step, fids):
 
 
 @pytest.mark.parametrize("is_limited", [False, True])
-def test_pair_counts_keep_the_ids_in_use_at_max_rows_and_the_old_ids_at_the_limit(is_limited):
+def test_pair_counts_keep_active_ids_at_max_rows_and_old_ids_at_the_limit(is_limited):
     pairs = state_table("@pairs", 3, LabelCounts(2_000 if is_limited else 1_000), {})
     limit = 1_000 * memory.row_bytes(pairs) if is_limited else None
     shard = Shard(ShardSpec("m", (pairs,), memory_bytes=limit))
@@ -169,7 +169,7 @@ def test_a_restored_table_keeps_its_most_trained_ids_among_equal_times(optimizer
     assert standby.digest() == shard.digest()
 
 
-def test_changes_are_tracked_when_the_stamps_of_rows_run_out():
+def test_changes_are_tracked_after_row_stamps_are_exhausted():
     spec = replace(SPEC, evicts=True)
     shard, standby = Shard(spec), Shard(spec)
     shard.table("rows").rows.epoch = np.uint32(2**32 - 130)

@@ -74,7 +74,7 @@ def rows_of(shard: Shard, slot: int) -> set[int]:
     return {fid for fid in shard.table("rows").export().fids.tolist() if fid >> 48 == slot}
 
 
-def test_names_of_any_length_survive_as_rows() -> None:
+def test_names_of_any_length_round_trip_through_rows() -> None:
     edges = np.cumsum([3 * width for width in _WIDTHS.values()]).tolist()
     texts = [
         "x" * (edge + more - len(end.encode())) + end
@@ -89,7 +89,7 @@ def test_names_of_any_length_survive_as_rows() -> None:
         assert name == text if is_whole else name[-1] == "…" and text.startswith(name[:-1])
 
 
-def test_a_name_that_an_earlier_release_cut_off_is_completed_when_it_is_seen_again() -> None:
+def test_name_truncated_by_an_earlier_release_is_completed_when_seen_again() -> None:
     fids, texts, shard = np.array([1 << 48], np.uint64), ["abc" * 20], Shard(SPEC)
     row = np.full((1, 16), int.from_bytes(b"abc", "little"), np.float32)
     shard.push(push_of(0, fids, {"@names": StateUpdate(fids, row)}))
@@ -107,7 +107,7 @@ def test_a_name_that_an_earlier_release_cut_off_is_completed_when_it_is_seen_aga
         max_size=12,
     )
 )
-def test_a_name_is_there_as_long_as_its_row(steps: list[tuple[list[int], int, bool]]) -> None:
+def test_name_lives_as_long_as_its_row(steps: list[tuple[list[int], int, bool]]) -> None:
     """After every epoch, in the shard that writes and in one that applies its blocks."""
     writer, reader = Shard(SPEC), Shard(SPEC)
     blocks: list[Block] = []
@@ -124,7 +124,7 @@ def test_a_name_is_there_as_long_as_its_row(steps: list[tuple[list[int], int, bo
             assert reader.digest() == writer.digest()
 
 
-def test_a_row_that_is_evicted_takes_its_name_along() -> None:
+def test_evicting_a_row_removes_its_name() -> None:
     table = replace(PLAIN, capacity_rows=6, on_full="evict")
     shard = Shard(ShardSpec("m", (table, *name_tables({1: None}))))
     for offset in range(40):

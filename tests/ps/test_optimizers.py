@@ -35,7 +35,7 @@ def gradients(seed: int, steps: int, width: int) -> np.ndarray:
 
 
 @every_optimizer
-def test_the_state_is_as_wide_as_the_spec_says_and_all_of_it_is_initialised(
+def test_state_has_the_specified_width_and_is_fully_initialized(
     spec: Optimizer,
 ) -> None:
     for width in (1, 7, 8, 16, 33):
@@ -48,7 +48,7 @@ def test_the_state_is_as_wide_as_the_spec_says_and_all_of_it_is_initialised(
         assert np.isnan(row.beyond).all()
 
 
-def test_state_widths() -> None:
+def test_each_optimizer_has_the_expected_state_width() -> None:
     assert {spec.name: spec.state_width(16) for spec in ALL} == {
         "adagrad": 16,
         "adam": 33,
@@ -62,7 +62,7 @@ def test_state_widths() -> None:
 
 
 @every_optimizer
-def test_the_same_gradients_give_the_same_bits(spec: Optimizer) -> None:
+def test_same_gradients_give_bit_identical_results(spec: Optimizer) -> None:
     rows = [Variable(spec, 19, SMALL), Variable(spec, 19, SMALL)]
     for grads in gradients(2, 20, 19):
         for row in rows:
@@ -75,7 +75,7 @@ def test_the_same_gradients_give_the_same_bits(spec: Optimizer) -> None:
     [AdaGrad(), Adam(), FtrlProximal(l1=0.1, l2=0.1), Momentum(nesterov=True), Sgd()],
     ids=lambda spec: spec.name,
 )
-def test_a_coordinate_does_not_depend_on_its_neighbours(spec: Optimizer) -> None:
+def test_coordinates_are_updated_independently(spec: Optimizer) -> None:
     """Vectorised or not, first or last in the row: the same bits."""
     width = 19
     wide = Variable(spec, width)
@@ -97,7 +97,7 @@ def test_a_zero_gradient_changes_nothing(spec: Optimizer) -> None:
 
 
 @pytest.mark.parametrize("spec", [Adam(), Momentum(), Momentum(nesterov=True)], ids=repr)
-def test_a_zero_gradient_moves_no_row_that_is_at_rest(spec: Optimizer) -> None:
+def test_zero_gradient_does_not_change_a_fresh_row(spec: Optimizer) -> None:
     row = Variable(spec, 16, SMALL)
     before = row.weights.copy()
     row.apply(np.zeros(16, np.float32))
@@ -105,7 +105,7 @@ def test_a_zero_gradient_moves_no_row_that_is_at_rest(spec: Optimizer) -> None:
 
 
 @pytest.mark.parametrize("spec", [Adam(), Momentum(), Momentum(nesterov=True)], ids=repr)
-def test_means_of_gradients_that_stay_away_end_at_zero(spec: Optimizer) -> None:
+def test_gradient_averages_decay_to_zero_without_subnormals(spec: Optimizer) -> None:
     """Not in the subnormal numbers, which would slow down every later step."""
     row = Variable(spec, 16, SMALL)
     row.apply(gradients(9, 1, 16)[0])
@@ -117,7 +117,7 @@ def test_means_of_gradients_that_stay_away_end_at_zero(spec: Optimizer) -> None:
 
 
 @pytest.mark.parametrize("spec", [FtrlProximal(), GroupLassoFtrl()], ids=lambda spec: spec.name)
-def test_ftrl_without_penalties_stays_where_it_starts_until_a_gradient_comes(
+def test_unregularized_ftrl_keeps_initial_weights_until_a_gradient_arrives(
     spec: Optimizer,
 ) -> None:
     row = Variable(spec, 16, SMALL)
@@ -142,7 +142,7 @@ def test_ftrl_is_exactly_zero_until_the_gradients_add_up_to_more_than_l1() -> No
     assert row.weights[0] < 0.0
 
 
-def test_more_l1_leaves_fewer_weights() -> None:
+def test_stronger_l1_gives_sparser_weights() -> None:
     left = []
     for l1 in (0.0, 1.0, 3.0, 100.0):
         row = Variable(FtrlProximal(l1=l1), 200)
@@ -155,7 +155,7 @@ def test_more_l1_leaves_fewer_weights() -> None:
     assert left[3] == 0
 
 
-def test_the_group_lasso_takes_a_row_whole_or_leaves_it() -> None:
+def test_group_lasso_zeroes_whole_rows_only() -> None:
     whole, gone = (
         Variable(GroupLassoFtrl(group_l21=strength), 16, SMALL) for strength in (0.1, 100.0)
     )
@@ -183,13 +183,13 @@ def test_rowwise_adagrad_of_one_column_is_adagrad() -> None:
     assert rowwise.weights.tobytes() == plain.weights.tobytes()
 
 
-def test_adams_first_step_is_the_learning_rate_whenever_the_row_begins() -> None:
+def test_first_adam_step_equals_the_learning_rate_for_any_new_row() -> None:
     row = Variable(Adam(learning_rate=0.25), 3)
     row.apply(np.array([1e-3, -7.0, 1e6], np.float32))
     np.testing.assert_allclose(row.weights, [-0.25, 0.25, -0.25], rtol=1e-4)
 
 
-def test_adam_keeps_counting_where_float32_cannot() -> None:
+def test_adam_step_count_works_beyond_float32_precision() -> None:
     row = Variable(Adam(), 1)
     row.state[2] = 2.0**24
     row.apply(np.ones(1, np.float32))
@@ -222,7 +222,7 @@ STIFF: list[Optimizer] = [
 
 
 @pytest.mark.parametrize("spec", [*ALL, *STIFF], ids=repr)
-def test_no_legal_gradient_makes_a_nan(spec: Optimizer) -> None:
+def test_valid_gradients_never_produce_nan(spec: Optimizer) -> None:
     width = len(EXTREMES)
     for seed in range(20):
         row = Variable(spec, width, SMALL)
@@ -234,7 +234,7 @@ def test_no_legal_gradient_makes_a_nan(spec: Optimizer) -> None:
 
 
 @pytest.mark.parametrize("spec", [AdaGrad(), RowwiseAdaGrad(), FtrlProximal()], ids=repr)
-def test_a_full_accumulator_stops_learning_but_makes_no_nan(spec: Optimizer) -> None:
+def test_saturated_accumulator_stops_updates_without_nan(spec: Optimizer) -> None:
     row = Variable(spec, 1)
     row.state[-1] = np.finfo(np.float32).max
     row.apply(np.full(1, 1e15, np.float32))
@@ -260,7 +260,7 @@ def test_a_spec_packs_its_hyperparameters_and_compares_by_value(spec: Optimizer)
     assert hash(spec) == hash(type(spec)())
 
 
-def test_kinds_are_distinct() -> None:
+def test_optimizer_kinds_are_distinct() -> None:
     assert len({spec.kind for spec in ALL}) == len(ALL)
 
 
@@ -282,14 +282,14 @@ def test_kinds_are_distinct() -> None:
         (GroupLassoFtrl, {"group_l21": math.inf}, "group_l21"),
     ],
 )
-def test_impossible_settings_are_rejected_by_name(
+def test_invalid_settings_are_rejected_by_name(
     kind: type[Optimizer], settings: dict[str, float], names: str
 ) -> None:
     with pytest.raises(SpecError, match=names):
         kind(**settings)
 
 
-def test_a_job_file_names_an_optimizer() -> None:
+def test_job_file_selects_an_optimizer_by_name() -> None:
     found = optimizer_from_mapping({"kind": "ftrl", "alpha": 0.1, "l1": 2})
     assert found == FtrlProximal(alpha=0.1, l1=2.0)
     assert optimizer_from_mapping({"kind": "momentum", "nesterov": True}) == Momentum(nesterov=True)
@@ -308,7 +308,7 @@ def test_a_job_file_names_an_optimizer() -> None:
         ({"kind": "sgd", "learning_rate": 0}, "learning_rate is 0.0"),
     ],
 )
-def test_a_job_file_that_asks_for_the_impossible_is_told_what_to_change(
+def test_invalid_optimizer_in_a_job_file_is_rejected_with_advice(
     settings: dict[str, object], says: str
 ) -> None:
     with pytest.raises(SpecError, match=says):

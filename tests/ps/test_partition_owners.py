@@ -24,7 +24,7 @@ def test_one_partition_of_a_former_owner_is_enough_to_reject_a_push() -> None:
     assert shard.push(replace(both, generation=4)).applied
 
 
-def test_who_owned_a_partition_before_is_fenced_off() -> None:
+def test_former_partition_owner_is_fenced() -> None:
     shard = started()
     assert shard.push(make_push(1, 30, 40, generation=2)).applied
     for begin, end, generation in ((40, 50, 1), (40, 50, 0), (30, 40, 1)):
@@ -35,7 +35,7 @@ def test_who_owned_a_partition_before_is_fenced_off() -> None:
     assert shard.push(make_push(1, 40, 50, generation=2)).applied
 
 
-def test_a_repeat_by_the_new_owner_fences_off_the_old() -> None:
+def test_duplicate_push_by_the_new_owner_fences_the_old_owner() -> None:
     """A worker that resumes starts with what the shard has; the old one must not get in between."""
     shard = started()
     assert not shard.push(make_push(1, 20, 30, generation=1)).applied
@@ -50,7 +50,7 @@ def test_a_repeat_by_the_new_owner_fences_off_the_old() -> None:
     sent=st.integers(0, 5),
 )
 @settings(max_examples=60, deadline=None)
-def test_a_fence_keeps_out_every_earlier_owner(fences: list[dict[str, int]], sent: int) -> None:
+def test_fence_rejects_all_earlier_owners(fences: list[dict[str, int]], sent: int) -> None:
     """Whatever the order of the fences; and so it does at whoever takes over."""
     shard, heir = make(), make()
     for owners in fences:
@@ -69,7 +69,7 @@ def test_a_fence_keeps_out_every_earlier_owner(fences: list[dict[str, int]], sen
     assert shard.digest() == heir.digest()
 
 
-def test_a_fence_moves_no_position() -> None:
+def test_fence_does_not_change_positions() -> None:
     shard = started()
     before = (shard.digest(), shard.positions())
     shard.fence({"p": 4, "q": 2})

@@ -87,11 +87,11 @@ def test_discrete_values_stay_exact(batch_size):
     np.testing.assert_array_equal(quantiles_of(values, batch_size), expected)
 
 
-def test_the_first_value_is_every_quantile():
+def test_all_quantiles_of_a_single_value_equal_that_value():
     assert (quantiles_of([3.0]) == 3).all()
 
 
-def test_infinite_values_are_the_most_extreme_ones():
+def test_infinite_values_rank_as_the_extremes():
     values = np.concatenate([np.arange(5_000), [np.inf, -np.inf] * 4])
     found = quantiles_of(np.random.default_rng(3).permutation(values))
     assert rank_error(found, values) < 0.03
@@ -104,7 +104,7 @@ def test_every_push_of_concurrent_workers_counts():
     assert rank_error(found, values) < 0.03
 
 
-def test_old_values_fade_at_the_rate_of_the_horizon():
+def test_old_values_decay_according_to_the_horizon():
     rng = np.random.default_rng(5)
     old, new = rng.random(3_000), 10 + rng.random(50_000)
     # After one horizon, old values have a share of 1 / e.

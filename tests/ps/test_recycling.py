@@ -31,7 +31,7 @@ def _only_what_is_made_here_is_collected() -> None:
     gc.freeze()
 
 
-def test_what_was_let_go_of_is_lent_again() -> None:
+def test_released_memory_is_reused() -> None:
     memory = RecycledMemory()
     first = memory.lend(SIZE)
     at = first.ctypes.data
@@ -40,7 +40,7 @@ def test_what_was_let_go_of_is_lent_again() -> None:
     assert again.ctypes.data == at
 
 
-def test_any_array_on_it_keeps_it() -> None:
+def test_memory_is_not_reused_while_any_view_exists() -> None:
     memory = RecycledMemory()
     lent = memory.lend(SIZE)
     lent[:] = 7
@@ -62,7 +62,7 @@ def resident_bytes(lent: U8, size_bytes: int) -> int:
     return int((pages & 1).sum()) * mmap.PAGESIZE
 
 
-def test_a_log_of_blocks_does_not_stay_on_the_memory_of_a_few_large_epochs() -> None:
+def test_block_log_releases_the_memory_of_occasional_large_epochs() -> None:
     memory = RecycledMemory()
     log = deque(memory.lend(5 * SIZE) for _ in range(4))
     for lent in log:
@@ -74,7 +74,7 @@ def test_a_log_of_blocks_does_not_stay_on_the_memory_of_a_few_large_epochs() -> 
     assert sum(resident_bytes(lent, 5 * SIZE) for lent in log) <= 2 * 4 * SIZE
 
 
-def test_the_pages_of_the_next_epoch_are_there_before_it_is_cut() -> None:
+def test_pages_for_the_next_epoch_are_preallocated_before_sealing() -> None:
     memory = RecycledMemory()
     log = [memory.lend(SIZE), memory.lend(SIZE)]
     assert resident_bytes(log[-1], SIZE) == 0
@@ -83,7 +83,7 @@ def test_the_pages_of_the_next_epoch_are_there_before_it_is_cut() -> None:
     assert resident_bytes(memory.lend(larger), larger) == larger
 
 
-def test_one_large_epoch_has_nothing_large_made_ready() -> None:
+def test_single_large_epoch_does_not_cause_large_preallocation() -> None:
     memory = RecycledMemory()
     log = [memory.lend(SIZE), memory.lend(20 * SIZE)]
     memory.stock()
@@ -91,7 +91,7 @@ def test_one_large_epoch_has_nothing_large_made_ready() -> None:
     assert resident_bytes(log[-1], 4 * SIZE) <= 2 * SIZE
 
 
-def test_an_unusually_large_epoch_gets_its_pages_before_it_is_cut() -> None:
+def test_unusually_large_epoch_gets_its_pages_before_sealing() -> None:
     table = Table(TableSpec("t", 16, AdaGrad(), capacity_rows=100_000))
     table.seal()
     table.push(gradients(fids_of(list(range(60_000))), 1.0, width=16), now_s=1)
@@ -102,7 +102,7 @@ def test_an_unusually_large_epoch_gets_its_pages_before_it_is_cut() -> None:
 
 
 @pytest.mark.system
-def test_other_threads_may_drop_what_was_lent() -> None:
+def test_buffers_can_be_released_from_other_threads() -> None:
     memory = RecycledMemory()
     lent = [memory.lend(SIZE) for _ in range(8)]
     threads = [threading.Thread(target=lent.pop) for _ in range(8)]
@@ -117,7 +117,7 @@ def test_other_threads_may_drop_what_was_lent() -> None:
 
 @given(held=st.lists(st.integers(0, 3), min_size=4, max_size=8), seed=st.integers(0, 99))
 @settings(max_examples=15, deadline=None)
-def test_blocks_that_are_held_never_change(held: list[int], seed: int) -> None:
+def test_referenced_blocks_are_never_overwritten(held: list[int], seed: int) -> None:
     """Some readers hold a block for some epochs, some drop it at once."""
     rng = np.random.default_rng(seed)
     table = Table(TableSpec("t", 16, AdaGrad(), capacity_rows=100_000))

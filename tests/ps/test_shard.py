@@ -37,7 +37,7 @@ def test_a_push_sent_twice_is_applied_once() -> None:
 
 
 @pytest.mark.parametrize(("begin", "end"), [(25, 35), (0, 31), (31, 40), (40, 40)])
-def test_a_push_that_straddles_or_leaves_a_gap_is_rejected(begin: int, end: int) -> None:
+def test_push_with_a_partial_overlap_or_a_gap_is_rejected(begin: int, end: int) -> None:
     shard = started()
     before = shard.digest()
     with pytest.raises(PositionGapError) as caught:
@@ -46,7 +46,7 @@ def test_a_push_that_straddles_or_leaves_a_gap_is_rejected(begin: int, end: int)
     assert shard.digest() == before
 
 
-def test_a_push_of_no_positions_cannot_be_applied_twice() -> None:
+def test_push_with_an_empty_span_is_not_applied() -> None:
     shard = started()
     before = shard.digest()
     for _ in range(2):
@@ -54,7 +54,7 @@ def test_a_push_of_no_positions_cannot_be_applied_twice() -> None:
     assert shard.digest() == before
 
 
-def test_partitions_have_positions_of_their_own() -> None:
+def test_each_partition_has_its_own_position() -> None:
     shard = started()
     assert shard.push(make_push(1, 500, 510, partition="q")).applied
     assert not shard.push(make_push(1, 500, 510, partition="q")).applied
@@ -74,7 +74,7 @@ def test_partitions_have_positions_of_their_own() -> None:
         ((Span("p", 30, 40), Span("q", 6, 9)), None),
     ],
 )
-def test_a_push_of_several_partitions_is_next_in_all_or_a_repeat_in_all(
+def test_multi_partition_push_must_be_new_in_all_or_duplicate_in_all(
     spans: tuple[Span, ...], applied: bool | None
 ) -> None:
     """None: it is refused, and nothing has changed."""
@@ -150,7 +150,7 @@ def test_a_push_that_raises_has_changed_nothing(what: str) -> None:
     assert shard.push(make_push(1, 30, 40)).applied
 
 
-def test_a_clock_beyond_what_a_row_can_hold_stops_there() -> None:
+def test_clock_saturates_at_the_maximum_row_timestamp() -> None:
     shard = make()
     shard.push(make_push(1, 0, 1))
     rows = len(shard.table("factors"))
@@ -163,7 +163,7 @@ def test_a_clock_beyond_what_a_row_can_hold_stops_there() -> None:
     assert len(shard.table("factors")) >= rows // 4  # those just seen are not taken for old
 
 
-def test_two_tables_of_one_name_are_rejected() -> None:
+def test_duplicate_table_names_are_rejected() -> None:
     with pytest.raises(SpecError):
         ShardSpec("m", (SPEC.tables[0], SPEC.tables[0]))
     with pytest.raises(SpecError):

@@ -29,7 +29,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
 
-def test_an_epoch_says_what_it_holds() -> None:
+def test_sealed_block_has_the_metadata_of_its_epoch() -> None:
     shard = started()
     first = shard.seal(sealed_us=77)
     assert (first.model, first.shard, first.epoch, first.base) == ("m", 0, 1, False)
@@ -46,7 +46,7 @@ def test_an_epoch_says_what_it_holds() -> None:
     assert (third.epoch, third.positions, third.ingest_us) == (3, {"p": 40}, 35)
 
 
-def test_expiry_reaches_a_reader() -> None:
+def test_expiry_propagates_to_readers() -> None:
     """Monolith never tells its readers who has left."""
     shard, reader = make(), make()
     shard.push(make_push(1, 0, 1))
@@ -72,7 +72,7 @@ def test_a_block_applied_twice_changes_nothing() -> None:
     assert reader.digest() == before == shard.digest()
 
 
-def test_a_gap_between_blocks_is_noticed() -> None:
+def test_gap_between_blocks_is_detected() -> None:
     shard, reader = started(), make()
     blocks = [shard.seal(0) for _ in range(4)]
     with pytest.raises(BlockGapError):
@@ -122,7 +122,7 @@ FOREIGN: dict[str, tuple[Callable[[Block], Block], type[PsError]]] = {
 
 
 @pytest.mark.parametrize("what", FOREIGN)
-def test_a_block_that_does_not_fit_is_rejected_whole(what: str) -> None:
+def test_incompatible_block_is_rejected_atomically(what: str) -> None:
     spoil, error = FOREIGN[what]
     shard, reader = make(generation=1), make(generation=1)
     shard.push(make_push(1, 0, 1, generation=1))
@@ -139,7 +139,7 @@ def test_a_block_that_does_not_fit_is_rejected_whole(what: str) -> None:
 
 @given(seed=st.integers(0, 1 << 32), jumps=st.lists(st.integers(1, 5), min_size=1, max_size=6))
 @settings(max_examples=30, deadline=None)
-def test_epochs_may_be_left_out_without_a_gap(seed: int, jumps: list[int]) -> None:
+def test_skipped_epoch_numbers_are_not_a_gap(seed: int, jumps: list[int]) -> None:
     """Shards seal under common numbers; one that missed some says where its block goes on."""
     jumping, plain, reader, log = make(), make(), make(), BlockLog()
     epoch = 0
@@ -166,7 +166,7 @@ def test_the_first_epoch_of_a_promoted_shard_may_jump() -> None:
     assert shard.seal(0).follows == block.cursor
 
 
-def test_an_epoch_is_numbered_upwards_only() -> None:
+def test_epoch_numbers_must_increase() -> None:
     shard = started()
     shard.seal(0, 7)
     before = shard.digest()

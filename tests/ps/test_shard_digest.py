@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
 
-def test_the_digest_is_of_content_not_of_layout() -> None:
+def test_digest_depends_on_content_and_not_layout() -> None:
     """The same rows, made in another order, in other places, after other rows had been there."""
     spec = ShardSpec("m", (TableSpec("t", 1, Sgd(1.0), capacity_rows=4_000),))
     left, right = Shard(spec), Shard(spec)
@@ -57,7 +57,7 @@ def test_the_digest_changes_with_any_content() -> None:
     assert len(digests) == 1 + len(CHANGES)
 
 
-def test_the_digest_sees_what_admission_has_counted() -> None:
+def test_digest_includes_admission_counts() -> None:
     table = TableSpec(
         "t",
         1,

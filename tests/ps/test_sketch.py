@@ -22,7 +22,7 @@ from trilith.ps.store.inspection import occurrences as reference
     steps_s=st.lists(st.integers(0, 12), max_size=6),
 )
 @settings(max_examples=60, deadline=None)
-def test_counting_is_what_the_reference_reads_and_writes_nothing(
+def test_count_matches_the_reference_and_is_read_only(
     numbers: list[int], occurrences: int, lines: int, steps_s: list[int]
 ) -> None:
     admission = counting(occurrences, remembered_fids=2 * lines, window_s=10)
@@ -47,7 +47,7 @@ def test_counting_is_what_the_reference_reads_and_writes_nothing(
     lines=st.sampled_from([1, 4, 64]),
 )
 @settings(max_examples=100, deadline=None)
-def test_the_estimate_never_falls_short_of_this_period_and_the_last(
+def test_estimate_never_undercounts_the_current_and_previous_periods(
     numbers: list[int], occurrences: int, lines: int
 ) -> None:
     admission = counting(occurrences, remembered_fids=2 * lines)
@@ -64,7 +64,7 @@ def test_the_estimate_never_falls_short_of_this_period_and_the_last(
 
 
 @pytest.mark.parametrize("occurrences", [3, 300])
-def test_it_never_saturates_however_long_the_stream(occurrences: int) -> None:
+def test_sketch_never_saturates_on_a_long_stream(occurrences: int) -> None:
     """Eight million distinct fids through a sketch for a thousand: every period is like the first.
 
     That is 8,000 times its size, as eight billion fids are to the default one. Without sliding, all cells
@@ -93,7 +93,7 @@ def test_frequent_fids_do_not_end_a_period() -> None:
     assert add(admission, fids_of([1])).tolist() == [2]
 
 
-def test_an_occurrence_is_forgotten_by_event_time() -> None:
+def test_occurrences_expire_by_event_time() -> None:
     admission = counting(10, window_s=100)
     admission.advance(1_000)
     assert add(admission, fids_of([1])).tolist() == [1]
@@ -107,7 +107,7 @@ def test_an_occurrence_is_forgotten_by_event_time() -> None:
     assert add(admission, fids_of([1])).tolist() == [1]
 
 
-def test_event_time_that_runs_backwards_is_ignored() -> None:
+def test_decreasing_event_time_is_ignored() -> None:
     admission = counting(10, window_s=100)
     admission.advance(1_000)
     add(admission, fids_of([1]))

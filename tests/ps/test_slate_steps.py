@@ -25,7 +25,7 @@ KERNELS = {
 
 @pytest.mark.parametrize("layout", LAYOUTS)
 @pytest.mark.parametrize("kernel", KERNELS)
-def test_each_example_is_predicted_as_at_the_start_of_its_slate(kernel, layout):
+def test_examples_are_predicted_with_the_weights_at_the_start_of_their_slate(kernel, layout):
     (new_shard, stream), slates = KERNELS[kernel], LAYOUTS[layout]
     shard, plain = new_shard(), new_shard()
     found = shard.learn_examples(replace(stream.examples(0, SIZE), slates=slates))

@@ -49,12 +49,12 @@ def excess_loss(terms, bias=-1.0):
 
 
 @pytest.mark.parametrize(("bias", "most"), [(-1.0, 0.2), (-5.0, 0.65)])
-def test_it_learns_correlated_inputs_and_a_threshold(bias, most):
+def test_stacking_learns_correlated_inputs_and_a_threshold(bias, most):
     x, logits, _, labels = stream(40_000, bias=bias)
     assert excess_loss(fitted(x, logits, labels).weights, bias) < most
 
 
-def test_the_cut_into_pushes_changes_nothing():
+def test_training_is_independent_of_push_boundaries():
     x, logits, _, labels = stream(5_000)
     first, *others = (fitted(x, logits, labels, size) for size in (5_000, 700, 13))
     assert first.weights[6:, 0].all()
@@ -69,7 +69,7 @@ def test_a_burst_of_sorted_labels_does_little_harm():
     assert excess_loss(fitted(x[order], logits[order], labels[order]).weights) < 0.12
 
 
-def test_the_unit_of_weights_does_not_matter():
+def test_training_is_invariant_to_the_scale_of_sample_weights():
     x, logits, _, labels = stream(2_000)
     plain = fitted(x, logits, labels).weights
     heavy = fitted(x, logits, labels, weights=np.full(2_000, 1e9, np.float32)).weights
@@ -78,7 +78,7 @@ def test_the_unit_of_weights_does_not_matter():
 
 
 @pytest.mark.parametrize("label", [0, 1])
-def test_extreme_inputs_and_equal_labels_leave_it_finite(label):
+def test_stacking_stays_finite_with_extreme_inputs_and_constant_labels(label):
     x, logits, _, _ = stream(5_000)
     x[::7], x[::11], x[::13], logits[::5], logits[::17] = 3e38, -3e38, np.nan, -1e30, np.nan
     found = fitted(x, logits, np.full(5_000, label, np.float32))
@@ -100,12 +100,12 @@ def test_the_kernel_equals_its_reference(add):
     np.testing.assert_allclose(logits, expected, rtol=1e-5, atol=1e-4)
 
 
-def test_examples_of_another_shape_are_rejected():
+def test_examples_with_the_wrong_shape_are_rejected():
     with pytest.raises(ShapeError, match=r"expected float32\[7, n\]"):
         SPEC.check("stacking", SPEC.shape, np.zeros((6, 3), np.float32))
 
 
-def test_rare_labels_with_unusual_inputs_do_not_make_it_overshoot():
+def test_rare_labels_with_unusual_inputs_cause_no_overshoot():
     random, n, spec = np.random.default_rng(2), 30_000, StackedRegression(60, (*range(60),), 16)
     is_unusual = random.random(n) < 0.002
     is_unusual[:14_000] = False
@@ -122,7 +122,7 @@ def test_rare_labels_with_unusual_inputs_do_not_make_it_overshoot():
     assert found.min() > -3
 
 
-def test_old_examples_fade(monkeypatch):
+def test_influence_of_old_examples_decays(monkeypatch):
     monkeypatch.setattr("trilith.ps.optimizers.stacking._HORIZON", 2e4)
     x, logits, _, labels = stream(260_000)
     x[:200_000, :2] = x[:200_000, 1::-1]  # The old examples have the opposite effect.
@@ -141,7 +141,7 @@ def test_examples_that_an_earlier_release_buffered_are_fitted():
     )  # the curvatures
 
 
-def test_both_kernels_give_the_same_bits():
+def test_both_kernels_give_bit_identical_results():
     x, logits, _, labels = stream(5_000)
     terms, x[3, 0], x[4, 1] = fitted(x, logits, labels).weights, np.nan, 1e9
     wide, columns, expected = np.hstack([x, x[:, ::-1] + 1]), np.array([7, 1, 5, 3]), logits.copy()

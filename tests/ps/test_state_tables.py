@@ -62,14 +62,14 @@ def test_each_update_is_merged_exactly_once(shards):
         ({"state": {"sums": StateUpdate(FIDS, ROWS[:, :1])}}, r"float32\[40, 2\]"),
     ],
 )
-def test_a_push_that_does_not_fit_changes_nothing(change, message):
+def test_incompatible_push_changes_nothing(change, message):
     shard = Shard(SPEC)
     with pytest.raises(ShapeError, match=message):
         shard.push(replace(PUSH, **change))
     assert shard.digest() == Shard(SPEC).digest()
 
 
-def test_only_its_own_module_knows_the_name_of_a_state_table():
+def test_state_table_names_appear_only_in_their_own_modules():
     """The exception is the reader for released stores."""
     literal = re.compile(rf"""["']@({"|".join(OWNERS)})\b""")
     found = set()

@@ -39,7 +39,7 @@ LARGEST = (1 << 64) - 1
 
 @pytest.mark.parametrize("optimizer", OPTIMIZERS, ids=lambda optimizer: optimizer.name)
 @pytest.mark.parametrize("width", [1, 2, 16, 17, 64, 300])
-def test_a_row_follows_its_optimizers_paper(optimizer: Optimizer, width: int) -> None:
+def test_row_updates_match_the_optimizer_paper(optimizer: Optimizer, width: int) -> None:
     """Many rows at once, unequal numbers of steps, reads in between, records of any stride."""
     rng = np.random.default_rng(width)
     table = Table(TableSpec("t", width, optimizer, Initializer("normal", 0.3), capacity_rows=2_000))
@@ -56,7 +56,7 @@ def test_a_row_follows_its_optimizers_paper(optimizer: Optimizer, width: int) ->
 
 
 @pytest.mark.parametrize("count", [1, 3, 64])
-def test_kalman_trusts_a_sum_by_the_number_of_its_gradients(count: int) -> None:
+def test_kalman_weights_a_gradient_sum_by_its_count(count: int) -> None:
     """In rows that are found and in rows that are made."""
     table = Table(TableSpec("t", 5, Kalman(fields=3), Initializer("normal", 0.3)))
     fids = fids_of([8])
@@ -69,7 +69,7 @@ def test_kalman_trusts_a_sum_by_the_number_of_its_gradients(count: int) -> None:
 
 @pytest.mark.parametrize("kind", ["zeros", "uniform", "normal"])
 @pytest.mark.parametrize("width", [1, 5, 17])
-def test_a_row_starts_at_what_it_read_as_before_it_was_made(kind: str, width: int) -> None:
+def test_new_row_starts_at_the_value_pulled_before_its_creation(kind: str, width: int) -> None:
     initializer = Initializer(kind, 0.0 if kind == "zeros" else 0.2, leading_zeros=1)  # type: ignore[arg-type]
     table = Table(TableSpec("t", width, Sgd(1.0), initializer, capacity_rows=1_000), seed=4)
     fids = np.concatenate([fids_of(range(50)), fids_of([0, LARGEST, LARGEST - 1, 1 << 48])])
@@ -106,7 +106,7 @@ def test_with_admission_a_missing_fid_reads_as_zeros(
 
 
 @pytest.mark.parametrize("occurrences", [2, 15, 16, 17, 300])
-def test_a_threshold_above_fifteen_admits(occurrences: int) -> None:
+def test_admission_threshold_above_fifteen_still_admits_fids(occurrences: int) -> None:
     """Monolith counts in four bits, so that its thresholds above 15 can never be reached."""
     table = Table(
         TableSpec(
@@ -132,7 +132,7 @@ def test_a_threshold_above_fifteen_admits(occurrences: int) -> None:
     np.testing.assert_array_equal(table.pull(fids), open_to_all.pull(fids))
 
 
-def test_a_slot_learns_at_its_own_rate() -> None:
+def test_each_slot_uses_its_own_learning_rate() -> None:
     table = counting(
         slots=(SlotPolicy(1, learning_rate=0.25), SlotPolicy(65_535, learning_rate=4.0))
     )
@@ -142,7 +142,7 @@ def test_a_slot_learns_at_its_own_rate() -> None:
     assert table.pull(fids)[:, 0].tolist() == [2.0, 0.5, 2.0, 8.0]
 
 
-def test_extreme_fids_are_fids_like_others() -> None:
+def test_extreme_fid_values_are_handled_normally() -> None:
     table = counting()
     fids = fids_of([0, 1, LARGEST, LARGEST - 1, (1 << 48) - 1, 65_535 << 48, 1 << 63])
     for _ in range(3):
@@ -156,7 +156,7 @@ def test_extreme_fids_are_fids_like_others() -> None:
     assert table.pull(fids)[:, 0].tolist() == [1.0] * 3 + [4.0] * 4
 
 
-def test_a_fid_twice_in_a_push_is_learned_twice() -> None:
+def test_duplicate_fid_in_a_push_is_updated_twice() -> None:
     table = counting()
     for _ in range(2):
         table.push(gradients(fids_of([5, 6, 5, 7, 5])), now_s=0)
@@ -165,7 +165,7 @@ def test_a_fid_twice_in_a_push_is_learned_twice() -> None:
     assert sorted(table.export().fids.tolist()) == [5, 6, 7]
 
 
-def test_time_that_runs_backwards_makes_no_row_older() -> None:
+def test_decreasing_time_does_not_lower_row_timestamps() -> None:
     table = counting()
     for now_s in (100, 40, -5, 0):
         table.push(gradients(fids_of([1])), now_s=now_s)

@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from trilith.base.arrays import U64
 
 
-def test_nothing_is_nothing() -> None:
+def test_all_operations_accept_empty_arrays() -> None:
     table = counting(slots=(SlotPolicy(1, ttl_s=1),))
     nothing = fids_of([])
     assert table.pull(nothing).shape == (0, 1)
@@ -91,13 +91,13 @@ def wrong_gradients() -> list[RowGradients]:
 
 
 @pytest.mark.parametrize("number", range(8))
-def test_arrays_of_another_shape_or_type_are_rejected(number: int) -> None:
+def test_arrays_with_the_wrong_shape_or_dtype_are_rejected(number: int) -> None:
     table = Table(TableSpec("t", 3, Sgd(1.0), capacity_rows=100))
     with pytest.raises(ShapeError):
         table.check(wrong_gradients()[number])
 
 
-def test_fids_of_another_type_are_rejected_everywhere() -> None:
+def test_fids_with_the_wrong_dtype_are_rejected_everywhere() -> None:
     table = counting()
     for fids in (np.arange(4), np.arange(4, dtype=np.uint32), np.arange(4, dtype=">u8")):
         wrong: U64 = fids  # type: ignore[assignment]
@@ -107,7 +107,7 @@ def test_fids_of_another_type_are_rejected_everywhere() -> None:
 
 
 @pytest.mark.parametrize("what", ["weights", "state", "last_seen_s", "fids"])
-def test_whole_rows_of_another_shape_are_rejected(what: str) -> None:
+def test_full_rows_with_the_wrong_shape_are_rejected(what: str) -> None:
     """They go straight to memory: nothing may be read past their end."""
     table = Table(TableSpec("t", 3, Adam(), capacity_rows=100))
     table.push(gradients(fids_of(range(5)), 1.0, 3), now_s=1)

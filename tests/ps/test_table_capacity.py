@@ -15,7 +15,7 @@ from trilith.ps.optimizers.initializers import Initializer
 from trilith.ps.table import SlotPolicy, Table, TableSpec
 
 
-def test_a_recycled_row_keeps_nothing_of_the_fid_before() -> None:
+def test_recycled_row_keeps_no_state_of_the_previous_fid() -> None:
     table = Table(TableSpec("t", 3, Adam(), Initializer("normal", 0.2), capacity_rows=100), seed=1)
     fresh = Table(TableSpec("t", 3, Adam(), Initializer("normal", 0.2), capacity_rows=100), seed=1)
     old, new = fids_of(range(20)), fids_of(range(20, 40))
@@ -32,7 +32,7 @@ def test_a_recycled_row_keeps_nothing_of_the_fid_before() -> None:
         np.testing.assert_array_equal(getattr(left, name)[order], getattr(right, name))
 
 
-def test_a_link_between_freed_rows_is_no_key() -> None:
+def test_free_list_links_are_not_mistaken_for_keys() -> None:
     """Freed rows hold each other's numbers where keys were, and small integers are fids."""
     table = counting()
     many = fids_of(range(1_000, 1_200))
@@ -44,7 +44,7 @@ def test_a_link_between_freed_rows_is_no_key() -> None:
     assert table.contains(fids_of(range(200))).tolist() == [True] * 100 + [False] * 100
 
 
-def test_a_full_table_rejects_whole_pushes_only() -> None:
+def test_full_table_rejects_pushes_atomically() -> None:
     table = counting(capacity_rows=10)
     table.push(gradients(fids_of(range(8))), now_s=0)
     table.check(gradients(fids_of(range(10))))
@@ -58,7 +58,7 @@ def test_a_full_table_rejects_whole_pushes_only() -> None:
     table.check(gradients(fids_of([99])))
 
 
-def test_one_new_fid_needs_one_row_however_often_it_comes() -> None:
+def test_repeated_new_fid_needs_only_one_row() -> None:
     table = counting(capacity_rows=10)
     table.push(gradients(fids_of(range(9))), now_s=0)
     table.check_room(fids_of([77] * 20))
@@ -66,7 +66,7 @@ def test_one_new_fid_needs_one_row_however_often_it_comes() -> None:
         table.check_room(fids_of([77] * 20 + [78]))
 
 
-def test_a_full_table_may_evict_the_longest_unseen() -> None:
+def test_full_table_can_evict_the_least_recently_seen_row() -> None:
     table = counting(capacity_rows=20, on_full="evict")
     for number in reversed(range(20)):
         table.push(gradients(fids_of([number])), now_s=100 - number)
@@ -96,7 +96,7 @@ def test_each_eviction_takes_the_oldest_of_the_next_32_rows() -> None:
         fids[oldest], seen_s[oldest], hand = 100 + now_s, now_s, hand + 32
 
 
-def test_a_batch_larger_than_the_table_evicts_from_itself() -> None:
+def test_batch_larger_than_the_table_evicts_its_own_rows() -> None:
     table = counting(capacity_rows=16, on_full="evict")
     for step in range(5):
         table.push(gradients(fids_of(range(step * 50, step * 50 + 50))), now_s=step)
@@ -109,7 +109,7 @@ def test_a_batch_larger_than_the_table_evicts_from_itself() -> None:
     assert len(delta.removed) == 250 - 16
 
 
-def test_every_row_ever_used_may_be_full_of_other_fids_many_times() -> None:
+def test_repeated_row_reuse_does_not_grow_the_table() -> None:
     """Rows come back: after any number of rounds the table is as large as after the first."""
     table = Table(
         TableSpec("t", 8, AdaGrad(), slots=(SlotPolicy(1, ttl_s=10),), capacity_rows=50_000)
@@ -128,7 +128,7 @@ def test_every_row_ever_used_may_be_full_of_other_fids_many_times() -> None:
     assert sizes == [sizes[0]] * 10
 
 
-def test_committing_memory_ahead_leaves_rows_as_they_are() -> None:
+def test_precommitting_memory_leaves_rows_unchanged() -> None:
     table = counting(capacity_rows=1_000)
     fids = fids_of(range(500))
     table.push(gradients(fids, -1.0), now_s=1)

@@ -14,7 +14,7 @@ EVERY = (SLOTS[:, None] | np.arange(150, dtype=np.uint64)).reshape(-1)
 
 
 @pytest.mark.parametrize("batches", [0, 1, 20])
-def test_frozen_weights_are_those_of_their_moment(batches: int) -> None:
+def test_frozen_weights_are_a_point_in_time_copy(batches: int) -> None:
     shard = make()
     for step in range(batches):
         shard.push(make_push(3, step, step + 1))

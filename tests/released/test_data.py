@@ -75,7 +75,7 @@ def finish_loop(folder: Path, examples_before: int) -> None:
 @pytest.mark.parametrize(
     ("release", "name"), [(release, name) for release, names in RELEASES.items() for name in names]
 )
-def test_a_released_store_is_served_as_it_was_and_goes_on(
+def test_released_store_serves_the_same_predictions_and_resumes(
     release: str, name: str, tmp_path: Path
 ) -> None:
     if name == "torch":
@@ -125,7 +125,7 @@ def test_rows_without_event_orders_are_migrated_whole(tmp_path: Path) -> None:
             assert not orders.any()
 
 
-def test_released_events_are_joined_and_learned_from_where_the_release_stopped(
+def test_released_events_resume_joining_and_training_at_the_saved_position(
     tmp_path: Path,
 ) -> None:
     """A click may come after the upgrade, or have come before its impression's window ends after it."""
@@ -138,7 +138,7 @@ def test_released_events_are_joined_and_learned_from_where_the_release_stopped(
 
 
 @pytest.mark.parametrize("release", ["499ec90", "cf08d55"])
-def test_the_store_of_a_released_loop_is_served_as_it_was_and_resumes(
+def test_released_loop_store_serves_the_same_predictions_and_resumes(
     release: str, tmp_path: Path
 ) -> None:
     said = unpacked(release, tmp_path)["loop"]
@@ -187,7 +187,7 @@ def test_packed_statistics_in_a_released_log_and_joiner_reach_the_examples(tmp_p
     assert (resumed["examples"], resumed["quarantined"]) == (len(served), 0)
 
 
-def test_labels_that_wait_in_a_released_store_get_the_served_predictions(tmp_path: Path) -> None:
+def test_pending_labels_in_a_released_store_get_the_served_predictions(tmp_path: Path) -> None:
     said = unpacked("cf08d55", tmp_path)["delayed"]
     verify(tmp_path / "stores" / "delayed")
     found = scores(tmp_path, "delayed", "ask.jsonl")

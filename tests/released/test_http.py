@@ -35,7 +35,7 @@ def server(
         yield address, folder
 
 
-def test_the_released_openapi_document_still_holds(server: tuple[str, Path]) -> None:
+def test_api_is_compatible_with_the_released_openapi_document(server: tuple[str, Path]) -> None:
     address, folder = server
     released = set(facts(json.loads((folder / "openapi.json").read_text())))
     current = set(facts(exchange(address, "GET", "/openapi.json")["response"]))

@@ -22,7 +22,7 @@ def forget_old_names(monkeypatch):
 @pytest.mark.parametrize(
     "old", ["trilith.ps.clock", "trilith.worker.sources.columnar", "trilith.cluster.face.job"]
 )
-def test_an_old_name_gives_the_same_module_and_warns_the_importer(old):
+def test_deprecated_module_name_imports_the_same_module_with_a_warning(old):
     with pytest.warns(DeprecationWarning, match="has moved to") as caught:
         module = __import__(old, fromlist=["_"])
     assert module is importlib.import_module(_moved.new_name(old))
@@ -30,7 +30,7 @@ def test_an_old_name_gives_the_same_module_and_warns_the_importer(old):
     assert {warning.filename for warning in caught} == {__file__}
 
 
-def test_every_entry_of_the_table_leads_to_a_module_and_hides_none():
+def test_every_module_alias_resolves_and_shadows_no_module():
     root = Path(_moved.__file__).parent
     for old in _moved._MOVED:
         assert importlib.util.find_spec(_moved.new_name(old) or old), old

@@ -18,7 +18,7 @@ LINES = (Path(__file__).parent / "messages.jsonl").read_text(encoding="utf-8").s
 
 
 @pytest.mark.parametrize("line", LINES, ids=lambda line: json.loads(line)[0])
-def test_a_released_message_means_what_it_did_and_is_sent_as_it_was(line: str) -> None:
+def test_released_messages_decode_and_encode_unchanged(line: str) -> None:
     name, sent, said = json.loads(line)
     kind: Any = getattr(reports, name, None) or getattr(status, name)
     report = report_of(kind, getattr(pb, name).FromString(bytes.fromhex(sent)))

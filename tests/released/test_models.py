@@ -39,7 +39,7 @@ def test_a_released_folder_opens_resumes_and_is_saved_again(name, archive, tmp_p
 
 
 @pytest.mark.parametrize("name", MODELS)
-def test_a_released_pickle_opens_whole_and_resumes(name, archive, tmp_path):
+def test_released_pickle_loads_completely_and_resumes(name, archive, tmp_path):
     said, records = archive
     if name == "computed":  # A pickle holds no code.
         sys.path.append(str(tmp_path / "models" / name))

@@ -14,7 +14,9 @@ if TYPE_CHECKING:
 
 
 @pytest.mark.system
-def test_a_program_for_the_release_runs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_program_written_for_the_release_still_runs(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.chdir(tmp_path)
     serve, events, admin = (f"127.0.0.1:{free_port()}" for _ in range(3))
     assert program.close_the_loop(serve, events, admin) == 2

@@ -23,6 +23,6 @@ from trilith.serving.errors import ConfigError
         ({"host": "192.0.2.1", "tls": Tls(b"", b"")}, "add tokens or tls.client_ca"),
     ],
 )
-def test_impossible_settings_are_rejected(settings: dict[str, Any], message: str) -> None:
+def test_invalid_settings_are_rejected(settings: dict[str, Any], message: str) -> None:
     with pytest.raises(ConfigError, match=message):
         ServingConfig(**settings)

@@ -58,7 +58,7 @@ def logging_server(config: ServingConfig | None = None) -> Iterator[Logging]:
         yield Logging(server, world, written)
 
 
-def test_a_receipt_finds_its_response_in_either_order() -> None:
+def test_receipt_is_matched_to_its_response_in_either_order() -> None:
     held = AwaitedReceipts[str]()
     assert held.hold("a", "first", 0.0) == []
     assert held.hold("a", "repeated by a proxy", 0.0) == ["first"]
@@ -95,7 +95,7 @@ def test_a_response_that_arrives_after_the_deadline_is_discarded(
 
 
 @pytest.mark.system
-def test_only_the_winner_of_a_hedged_call_is_written() -> None:
+def test_only_the_winner_of_a_hedged_call_is_logged() -> None:
     """Both servers finish in time, under the same request ID."""
     with (
         logging_server() as loser,
@@ -127,7 +127,7 @@ def test_only_the_winner_of_a_hedged_call_is_written() -> None:
 
 @pytest.mark.system
 @pytest.mark.parametrize("how", ["cancelled", "timed out"])
-def test_a_caller_that_leaves_during_the_prediction_needs_no_receipt(how: str) -> None:
+def test_caller_that_disconnects_during_prediction_needs_no_receipt(how: str) -> None:
     class Leaving:
         """Is there when the call begins, and gone when it ends."""
 
@@ -169,7 +169,7 @@ def test_clients_that_send_no_receipt_keep_their_impressions() -> None:
 
 
 @pytest.mark.system
-def test_receipts_need_the_token_but_do_not_use_its_rate() -> None:
+def test_receipts_require_the_token_but_bypass_its_rate_limit() -> None:
     token = "a-token-that-is-long-enough"  # noqa: S105
     config = ServingConfig(tokens=(TokenSource(token, calls_per_s=0.001),))
     with logging_server(config) as served:
@@ -186,7 +186,7 @@ def test_receipts_need_the_token_but_do_not_use_its_rate() -> None:
 
 @pytest.mark.system
 @pytest.mark.parametrize("is_old", [False, True])
-def test_a_server_without_impressions_is_soon_sent_no_receipts(
+def test_client_stops_sending_receipts_to_a_server_without_impressions(
     monkeypatch: pytest.MonkeyPatch, *, is_old: bool
 ) -> None:
     if is_old:

@@ -45,7 +45,7 @@ if TYPE_CHECKING:
 pytestmark = pytest.mark.system
 
 
-def test_a_process_follows_reports_and_serves(leaders: Leaders) -> None:
+def test_process_follows_leaders_sends_heartbeats_and_serves(leaders: Leaders) -> None:
     coordinator = FakeCoordinator(leaders)
     with (
         running(leaders, coordinator) as process,
@@ -61,7 +61,7 @@ def test_a_process_follows_reports_and_serves(leaders: Leaders) -> None:
         assert list(heartbeat.status.epochs) == [at.epoch for at in leaders.cursors()]
 
 
-def test_a_process_knows_how_much_each_weight_has_seen(tmp_path: Path) -> None:
+def test_process_loads_the_evidence_of_each_weight(tmp_path: Path) -> None:
     """From the store, and from blocks."""
 
     def specs(shards: int) -> list[ShardSpec]:
@@ -90,7 +90,7 @@ def test_a_process_knows_how_much_each_weight_has_seen(tmp_path: Path) -> None:
         leaders.close()
 
 
-def test_several_processes_answer_from_the_rows_that_this_one_keeps(leaders: Leaders) -> None:
+def test_multiple_processes_serve_from_the_parents_shared_rows(leaders: Leaders) -> None:
     written: list[pa.RecordBatch] = []
     process = make_process(
         leaders,
@@ -133,7 +133,7 @@ def test_nothing_is_served_before_the_model_is_complete(leaders: Leaders) -> Non
         until(lambda: answers(client))
 
 
-def test_one_that_starts_answers_with_what_leaders_have_not_with_an_old_checkpoint(
+def test_starting_replica_is_ready_only_after_catching_up_with_the_leaders(
     leaders: Leaders,
 ) -> None:
     leaders.learn(3)
@@ -154,7 +154,7 @@ def test_one_that_starts_answers_with_what_leaders_have_not_with_an_old_checkpoi
         assert at == [tuple(cursor.epoch for cursor in leaders.cursors())]
 
 
-def test_the_last_desired_state_holds_while_the_coordinator_is_away(leaders: Leaders) -> None:
+def test_last_desired_state_is_kept_while_the_coordinator_is_down(leaders: Leaders) -> None:
     coordinator = FakeCoordinator(leaders)
     with running(leaders, coordinator) as process:
         wait_for(process, leaders)
@@ -257,7 +257,7 @@ def test_stopping_a_replica_fails_no_call(leaders: Leaders) -> None:
     assert processes[1].stop()
 
 
-def test_a_process_takes_any_free_port_if_its_own_is_taken(
+def test_process_falls_back_to_a_free_port_if_its_port_is_in_use(
     leaders: Leaders, caplog: pytest.LogCaptureFixture
 ) -> None:
     with running(leaders, FakeCoordinator(leaders)) as first:

@@ -13,7 +13,7 @@ from trilith.base.clock import SystemClock
 from trilith.ps.server.fair_lock import FairLock
 
 
-def test_the_products_timeouts_run_on_virtual_time():
+def test_production_timeouts_run_on_virtual_time():
     with simulation(0):
         lock = FairLock()
         lock.acquire()

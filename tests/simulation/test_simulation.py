@@ -62,12 +62,12 @@ def check_found(bug, seeds):
     "bug",
     [pytest.param(bug, marks=[] if bug == "finished" else pytest.mark.system) for bug in BUGS],
 )
-def test_a_planted_bug_is_found(bug):
+def test_injected_bug_is_detected(bug):
     """If this is slow, the recorded seeds no longer find the bug: run `python -m tests.simulation --record`."""
     check_found(bug, recorded_first(bug))
 
 
 @pytest.mark.more
 @pytest.mark.parametrize("bug", PLANTED)
-def test_a_search_from_seed_0_finds_a_planted_bug(bug):
+def test_search_from_seed_0_finds_an_injected_bug(bug):
     check_found(bug, SEARCHED)

@@ -147,7 +147,7 @@ def test_the_demo_fails_if_the_shard_loses_an_update(tmp_path, monkeypatch) -> N
 
 @pytest.mark.system
 @pytest.mark.parametrize("look", ["light", "dark", "phone"])
-def test_its_report_draws_all_charts(
+def test_demo_report_draws_all_charts(
     demo: tuple[Path, dict[str, Any]], browser: Browser, look: Look
 ) -> None:
     with opened(browser, (demo[0] / "report.html").as_uri(), look) as page:
@@ -196,7 +196,7 @@ def test_all_rankings_are_scored_on_the_same_visits() -> None:
     assert earnings(visits, TASTE, Frozen(highest_id_first, 2.5)) is None
 
 
-def test_the_last_quarter_is_the_latest_quarter_of_the_examples() -> None:
+def test_last_quarter_covers_the_most_recent_examples() -> None:
     clock, rng = ManualClock(), np.random.default_rng(5)
     comparison = Comparison(clock, TASTE)
     for second in range(8):
@@ -219,7 +219,7 @@ def test_the_last_quarter_is_the_latest_quarter_of_the_examples() -> None:
 
 
 @pytest.mark.parametrize("seconds", [0, 1])
-def test_a_run_that_saw_nothing_still_has_a_report(seconds: int) -> None:
+def test_run_without_examples_still_has_a_report(seconds: int) -> None:
     final = RunProgress(elapsed_s=float(seconds), epoch=1)
     seen = DemoResult(
         ProgressiveMetrics(), final, (final,) * seconds, Comparison(ManualClock(), TASTE), (), {}, 2

@@ -29,7 +29,7 @@ if TYPE_CHECKING:
 KINDS = ("ips", "snips", "doubly_robust")
 
 
-def test_intervals_hold_the_true_value() -> None:
+def test_confidence_intervals_cover_the_true_value() -> None:
     """In 95 % of the logs, whatever the model for the doubly robust estimate is worth."""
     rng = np.random.default_rng(1)
     logging, other = np.array([0.5, 0.2, 0.15, 0.1, 0.05]), np.array([0.05, 0.1, 0.15, 0.3, 0.4])
@@ -55,7 +55,7 @@ def test_intervals_hold_the_true_value() -> None:
     assert max(held.values()) < 0.99 * logs
 
 
-def test_choices_of_a_slate_count_by_those_above_them() -> None:
+def test_slate_estimate_is_unbiased_when_rewards_depend_on_higher_positions() -> None:
     """Over all slates of two among three, by how probable each is, the estimate is what the other policy brings."""
     logits, epsilon = np.array([0.4, 0.1, -0.3]), 0.6
     # An item brings less below another one, by which of them it is.
@@ -123,7 +123,7 @@ def run(*arguments: object) -> Any:
     return json.loads(result.stdout)
 
 
-def test_a_log_says_what_exploring_has_cost(tmp_path: Path) -> None:
+def test_evaluation_reports_the_cost_of_exploration(tmp_path: Path) -> None:
     logged, greedy = write_log(tmp_path / "log.csv", 3_000)
     found = run(tmp_path / "log.csv", "--confidence", 0.999)
     assert found["requests"] == 3_000
@@ -198,7 +198,9 @@ def test_a_column_without_probabilities_is_rejected(tmp_path, name):
         ),
     ],
 )
-def test_what_a_log_does_not_have_is_named(tmp_path: Path, arguments: list[str], said: str) -> None:
+def test_data_missing_from_a_log_is_reported(
+    tmp_path: Path, arguments: list[str], said: str
+) -> None:
     write_log(tmp_path / "log.csv", 1)
     result = CliRunner().invoke(app, ["evaluate", str(tmp_path / "log.csv"), *arguments])
     assert result.exit_code != 0
@@ -209,20 +211,20 @@ def test_what_a_log_does_not_have_is_named(tmp_path: Path, arguments: list[str],
     ("row", "said"),
     [("much,25,1", "column click has no number"), ("1,25,1", "goes up to 25: give probabilities")],
 )
-def test_what_is_wrong_with_all_rows_is_told(tmp_path: Path, row: str, said: str) -> None:
+def test_problem_that_affects_all_rows_is_reported(tmp_path: Path, row: str, said: str) -> None:
     (tmp_path / "log.csv").write_text(f"click,propensity,greedy\n{row}\n{row}\n")
     result = CliRunner().invoke(app, ["evaluate", str(tmp_path / "log.csv")])
     assert said in " ".join(result.output.split())
 
 
-def test_a_log_without_records_is_told_from_one_without_columns(tmp_path: Path) -> None:
+def test_empty_log_is_reported_as_having_no_records(tmp_path: Path) -> None:
     for text in ("", "click,propensity,greedy\n"):
         (tmp_path / "log.csv").write_text(text)
         result = CliRunner().invoke(app, ["evaluate", str(tmp_path / "log.csv")])
         assert "the log has no records" in " ".join(result.output.split())
 
 
-def test_a_stream_of_several_partitions_is_one_log(tmp_path: Path) -> None:
+def test_multi_partition_stream_is_evaluated_as_one_log(tmp_path: Path) -> None:
     """As several joiners write it; the folder of all streams is none."""
     for part in range(2):
         with LogWriter(tmp_path / "examples" / str(part), ManualClock(0)) as log:

@@ -42,7 +42,7 @@ FIELDS = [
 ]
 
 
-def test_a_server_that_stands_still_is_slow_for_all_who_would_have_asked() -> None:
+def test_server_stall_counts_toward_the_latency_of_all_queued_requests() -> None:
     due_s, clock = np.linspace(0.0, 0.05, 6), ManualClock()
 
     def ask(number: int, timeout_s: float) -> pb.PredictResponse:
@@ -57,7 +57,7 @@ def test_a_server_that_stands_still_is_slow_for_all_who_would_have_asked() -> No
     assert not recording.had_caller[1:].any()
 
 
-def test_what_could_not_be_sent_in_time_has_failed() -> None:
+def test_requests_not_sent_in_time_count_as_failed() -> None:
     def ask(number: int, timeout_s: float) -> pb.PredictResponse:
         raise NoReplicaError("gone") if number else AssertionError
 
@@ -67,7 +67,7 @@ def test_what_could_not_be_sent_in_time_has_failed() -> None:
 
 
 @pytest.mark.parametrize("arrivals", ["poisson", "even"])
-def test_requests_are_due_at_the_rate_that_was_asked_for(arrivals: str) -> None:
+def test_requests_are_scheduled_at_the_target_rate(arrivals: str) -> None:
     settings = LoadSettings(1_000.0, 20.0, arrivals=arrivals)  # type: ignore[arg-type]
     due_s = due_times(settings, np.random.default_rng(1))
     assert abs(len(due_s) - 20_000) < 5 * 20_000**0.5
@@ -77,7 +77,7 @@ def test_requests_are_due_at_the_rate_that_was_asked_for(arrivals: str) -> None:
     assert gaps.std() == pytest.approx(1e-3 if arrivals == "poisson" else 0.0, rel=0.1, abs=1e-9)
 
 
-def test_a_ramp_ends_beside_the_highest_rate_that_holds() -> None:
+def test_ramp_converges_to_the_highest_sustainable_rate() -> None:
     def measure(rate_per_s: float) -> Recording:
         recording = Recording(np.linspace(0.0, 1.0, 100))
         recording.statuses = [
@@ -99,7 +99,7 @@ def test_synthetic_requests_have_every_feature_once() -> None:
         assert {len(column.lengths) or len(column.ints.values) or len(column.numbers.values) for column in made.packed.candidates} == {7}  # fmt: skip
 
 
-def test_a_log_has_the_same_requests_in_any_form(tmp_path: Path) -> None:
+def test_log_gives_the_same_requests_in_any_format(tmp_path: Path) -> None:
     rows = [(5, 1, "4|5"), (5, 2, "4"), (6, 3, "")]
     table = tmp_path / "log.csv"
     table.write_text(
@@ -131,7 +131,7 @@ def load(*words: object) -> Result:
 
 
 @pytest.mark.system
-def test_a_load_ends_with_its_metrics_and_a_report(target: str, tmp_path: Path) -> None:
+def test_load_test_produces_metrics_and_a_report(target: str, tmp_path: Path) -> None:
     page = tmp_path / "load.html"
     result = load(target, "--rate", 100, "-d", "300ms", "--deadline", "60s", "--report", page, "--json")  # fmt: skip
     assert result.exit_code == 0, result.output
@@ -143,7 +143,7 @@ def test_a_load_ends_with_its_metrics_and_a_report(target: str, tmp_path: Path) 
 
 
 @pytest.mark.system
-def test_a_load_that_cannot_be_asked_is_rejected_before_it_begins(
+def test_load_test_with_invalid_requests_is_rejected_before_it_starts(
     target: str, tmp_path: Path
 ) -> None:
     log = tmp_path / "log.jsonl"

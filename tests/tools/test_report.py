@@ -47,7 +47,7 @@ def page() -> Page:
     )
 
 
-def test_a_page_loads_nothing_and_escapes_everything() -> None:
+def test_report_loads_no_external_resources_and_escapes_all_text() -> None:
     html = render_page(page())
     check_self_contained(html)
     assert "<script>alert" not in html
@@ -55,7 +55,7 @@ def test_a_page_loads_nothing_and_escapes_everything() -> None:
     assert "prefers-color-scheme: dark" in html
 
 
-def test_charts_say_what_they_are_and_have_every_point() -> None:
+def test_charts_are_labeled_and_include_every_point() -> None:
     assert 'aria-label="two &lt;lines&gt; &amp; more"' in line_chart(LINES)
     lines, bars = spec(line_chart(LINES)), spec(BARS)
     assert lines["data"] == [[[0, 1, 2, 3], [0.1, None, 0.3, 0.2]], [[0, 3], [0.2, 0.2]]]
@@ -76,7 +76,7 @@ def test_charts_are_drawn_with_gaps_bands_levels_and_marks(
         seen.locator(".tip", has_text="b 0.20").wait_for()
 
 
-def test_empty_charts_say_so() -> None:
+def test_empty_charts_show_a_notice() -> None:
     empty = LineChart("e", "x", "y", (Series("a", [], [], 0), Series("b", [1], [None], 1)))
     assert "nothing was measured" in line_chart(empty)
     assert "nothing was measured" in latency_chart(np.empty(0))

@@ -69,7 +69,7 @@ def probabilities(found):
     return [float(row["probability"] or "nan") for row in found]
 
 
-def test_a_slate_is_whole_however_far_apart_its_records_are(
+def test_slate_is_grouped_even_if_its_records_are_far_apart(
     job, predictor, tmp_path, monkeypatch
 ) -> None:
     monkeypatch.setattr(score, "SORTED_AT_ONCE", 3_000)
@@ -89,7 +89,7 @@ def test_a_slate_is_whole_however_far_apart_its_records_are(
     )
 
 
-def test_a_slate_is_its_usable_records_at_the_time_of_the_earliest(
+def test_slate_is_scored_from_its_valid_records_at_the_earliest_time(
     job, predictor, tmp_path
 ) -> None:
     lines = [

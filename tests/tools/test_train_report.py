@@ -143,7 +143,7 @@ def test_the_report_shows_the_job_without_its_secrets(
     assert SECRET not in html
 
 
-def test_without_being_asked_it_goes_to_the_runs_of_the_job(
+def test_report_is_written_to_the_jobs_runs_folder_by_default(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     write_clicks(tmp_path)
@@ -160,7 +160,7 @@ def test_without_being_asked_it_goes_to_the_runs_of_the_job(
     assert not (tmp_path / "runs/small/report.html").exists()
 
 
-def test_a_report_that_cannot_be_written_fails_only_who_asked(
+def test_unwritable_report_fails_the_run_only_if_explicitly_requested(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     write_clicks(tmp_path)
@@ -175,7 +175,7 @@ def test_a_report_that_cannot_be_written_fails_only_who_asked(
     assert "runs/here.html could not be written" in result.output
 
 
-def test_the_course_has_points_that_hold_enough_examples() -> None:
+def test_learning_curve_points_have_enough_examples() -> None:
     sizes = np.random.default_rng(3).integers(1, 400, 3_000)
     windows = [
         WindowSummary(
@@ -189,7 +189,7 @@ def test_the_course_has_points_that_hold_enough_examples() -> None:
     assert [point.at_s for point in points] == sorted(point.at_s for point in points)
 
 
-def test_the_history_of_a_long_run_stays_short_and_even() -> None:
+def test_history_of_a_long_run_stays_bounded_and_evenly_spaced() -> None:
     history = RunHistory()
     for second in range(100_000):
         history.record(progress_at(float(second)))

@@ -94,7 +94,7 @@ def test_each_step_matches_a_sparse_embedding(make):
         partial(optim.AdamW, lr=0.1, weight_decay=0),
     ],
 )
-def test_lazy_optimizers_match_if_every_id_is_in_every_batch(make):
+def test_lazy_optimizers_match_pytorch_if_every_id_is_in_every_batch(make):
     """PyTorch's momentum and dense Adam also move the embeddings that are absent from a batch."""
     Pair(make, sparse=False).check(ordinary, rows=lambda: torch.randperm(N))
 
@@ -137,7 +137,7 @@ def recomputing(loss, module, optimizer):
 
 
 @pytest.mark.parametrize("step", [accumulating, discarding, clipping, with_closure, recomputing])
-def test_training_loops_match(step):
+def test_training_loops_match_pytorch(step):
     Pair(partial(optim.Adagrad, lr=0.1), sparse=step is not clipping).check(step)
 
 
@@ -174,7 +174,7 @@ def test_a_named_optimizer_and_a_fixed_rate_override_the_pytorch_optimizer():
         assert module(1).item() == expected
 
 
-def test_another_optimizer_keeps_the_weights_and_starts_with_fresh_state():
+def test_switching_optimizers_keeps_the_weights_and_resets_the_state():
     pair = Pair(partial(optim.Adagrad, lr=0.1))
     pair.check(ordinary)
     pair.sides = [
@@ -222,7 +222,7 @@ def test_every_id_gets_its_own_embedding(ids):
         ([1], [-1, 2**63], "neither int64 nor uint64"),
     ],
 )
-def test_ids_that_could_be_confused_are_rejected(first, second, message):
+def test_ambiguous_ids_are_rejected(first, second, message):
     module = Embedding(2)
     train(module, first)
     with pytest.raises((TypeError, ValueError), match=message):
@@ -342,7 +342,7 @@ def test_errors_name_the_setting_to_change():
         train(module, [1], optimizer=optim.RMSprop(module.parameters()))
 
 
-def test_repr_shows_the_settings_and_an_empty_module_is_true():
+def test_repr_shows_the_settings_and_an_empty_module_is_truthy():
     module = Embedding(4, optimizer="adam", ttl_steps=9)
     assert module
     assert repr(module) == "Embedding(4, optimizer='adam', ttl_steps=9, ids=0)"
@@ -367,7 +367,7 @@ def test_tracing_is_rejected():
         torch.jit.trace(Embedding(2), IDS)
 
 
-def test_a_missing_pytorch_names_the_extra(monkeypatch):
+def test_missing_pytorch_error_names_the_extra_to_install(monkeypatch):
     monkeypatch.setitem(sys.modules, "torch", None)
     monkeypatch.delitem(sys.modules, "trilith.torch")
     with pytest.raises(ImportError, match="'torch' extra"):

@@ -17,7 +17,7 @@ NAMES = np.array([f"tag {i}" for i in range(9)])
 @pytest.mark.parametrize("mode", ["sum", "weighted", "mean", "max"])
 @pytest.mark.parametrize("layout", ["matrix", "offsets", "last offset"])
 @pytest.mark.parametrize("padding", [None, 0])
-def test_outputs_and_steps_match(mode, layout, padding):
+def test_outputs_and_steps_match_pytorch(mode, layout, padding):
     torch.manual_seed(0)
     is_weighted, has_last = mode == "weighted", layout == "last offset"
     options = {"mode": "sum" if is_weighted else mode, "include_last_offset": has_last}

@@ -37,7 +37,7 @@ def table_of(keys, width):
 
 @WIDTHS
 @pytest.mark.parametrize("n", [0, 1, 47, 60_000])  # the last has keys with equal tags
-def test_a_pull_equals_that_of_the_table_and_finds_the_rows(width, n):
+def test_pull_matches_the_table_and_locates_the_rows(width, n):
     keys = random_keys(n)
     table = table_of(keys, width)
     wanted = np.concatenate([keys, random_keys(n, 1), keys[:5]])
@@ -51,7 +51,7 @@ def test_a_pull_equals_that_of_the_table_and_finds_the_rows(width, n):
 
 @WIDTHS
 @pytest.mark.parametrize(("n", "distinct"), [(0, 1), (1, 1), (9, 1), (500, 40), (500, 5_000)])
-def test_sums_equal_those_of_a_dictionary(width, n, distinct):
+def test_sums_match_a_dict_reference(width, n, distinct):
     keys = np.random.default_rng(0).choice(random_keys(distinct), n)
     grads = gradients(keys, width).grads
     places = {}
@@ -68,7 +68,7 @@ def test_sums_equal_those_of_a_dictionary(width, n, distinct):
 
 @WIDTHS
 @pytest.mark.parametrize("since", ["nothing", "expired", "freed", "reused", "sealed", "replaced"])
-def test_a_push_equals_that_of_the_table_even_with_stale_hints(width, since):
+def test_push_matches_the_table_even_with_stale_hints(width, since):
     # A free row holds the number of the next free row in place of its key, so these keys can match it.
     keys = np.arange(300, dtype=np.uint64)
     table = table_of(keys[:200], width)
@@ -93,7 +93,7 @@ def test_a_push_equals_that_of_the_table_even_with_stale_hints(width, since):
             np.testing.assert_array_equal(getattr(ours, column), getattr(theirs, column))
 
 
-def test_a_state_loaded_between_lookup_and_step_gets_the_step():
+def test_step_applies_to_a_state_loaded_after_the_lookup():
     module, other = Embedding(1), Embedding(1)
     module.assign([1, 2], [[1.0], [2.0]])
     other.assign([0, 2], [[10.0], [20.0]])

@@ -29,7 +29,7 @@ CLIPS = {
 
 @pytest.mark.parametrize("clip", CLIPS.values(), ids=CLIPS)
 @pytest.mark.parametrize("place", ["step hook", "subclass", "parameter hook"])
-def test_clipping_matches(clip, place):
+def test_gradient_clipping_matches_pytorch(clip, place):
     class Clipping(optim.SGD):
         def step(self):
             clip(self.param_groups[0]["params"][0])
@@ -72,7 +72,7 @@ def test_accumulated_ids_count_for_admission_and_zeroed_ones_do_not():
 @pytest.mark.parametrize(
     "make", [SGD, partial(SGD, momentum=0.9, maximize=True), optim.Adagrad, optim.Adam, optim.AdamW]
 )
-def test_weight_decay_matches_also_for_ids_outside_the_batch(make):
+def test_weight_decay_matches_pytorch_also_for_ids_outside_the_batch(make):
     pair = Pair(partial(make, lr=0.1, weight_decay=0.3), sparse=False)
     pair.check(ordinary, steps=1, rows=lambda: torch.arange(len(IDS)))
     pair.check(ordinary)
@@ -101,7 +101,7 @@ def test_weight_decay_warns_if_it_is_slow_or_ignored(monkeypatch):
         lambda old, new, _: old[0].data.lerp_(new[0].data, weight=0.2),
     ],
 )
-def test_averages_match_while_the_table_grows(average):
+def test_weight_averages_match_pytorch_while_the_table_grows(average):
     pair = Pair()
     means = {
         module: swa_utils.AveragedModel(module, multi_avg_fn=average) for _, module, _ in pair.sides
@@ -183,7 +183,7 @@ def test_the_guide_averages_and_restores_a_distributed_checkpoint(tmp_path, monk
     assert torch.equal(resumed(["a", "b"]), names["averaged"](["a", "b"]))
 
 
-def test_a_missing_private_api_is_named(monkeypatch):
+def test_missing_private_api_is_reported_by_name(monkeypatch):
     from trilith.torch import torch_private
 
     monkeypatch.delattr(torch._C, "DisableTorchFunctionSubclass")

@@ -55,7 +55,7 @@ def check(stream: Stream, **options: Any) -> None:
 
 @pytest.mark.parametrize("options", [{"by_example": True}, {}, {"staleness": 2}], ids=str)
 @pytest.mark.parametrize("paging", PAGINGS)
-def test_negatives_that_are_left_out_are_counted(paging: Paging, options: dict[str, Any]) -> None:
+def test_negatives_dropped_by_sampling_are_counted(paging: Paging, options: dict[str, Any]) -> None:
     """Also where that leaves nothing of a batch, and of the first ones."""
     own = [replace(page, labels=tuple((0,) for _ in page.items)) for page in pages(10)]
     own += [replace(page, seconds=page.seconds + 30) for page in pages(30)]
@@ -63,7 +63,7 @@ def test_negatives_that_are_left_out_are_counted(paging: Paging, options: dict[s
 
 
 @pytest.mark.parametrize("options", [{"by_example": True}, {}, {"staleness": 2}], ids=str)
-def test_records_that_come_again_are_not_counted(options: dict[str, Any]) -> None:
+def test_duplicate_records_are_not_counted(options: dict[str, Any]) -> None:
     """Also where nothing else is in a batch."""
     own = [replace(page, more={"event": number}) for number, page in enumerate(pages())]
     again = [replace(page, seconds=page.seconds + 20_000) for page in own[:30]]

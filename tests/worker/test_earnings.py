@@ -140,7 +140,7 @@ def test_two_workers_that_restart_count_each_request_and_click_once(tmp_path, ke
 @pytest.mark.parametrize(
     "position", [None, [1, 2, 3], [0, 0, 0], ["top", "", "-4"], [[1], [], None]]
 )
-def test_requests_are_counted_whatever_a_client_logs_as_the_position(position):
+def test_requests_are_counted_for_any_logged_position(position):
     log = log_of(slates(7, 0.5, 3), 1).drop_columns("position")
     log = log if position is None else log.append_column("position", pa.array(position * N))
     assert earnings_of(log.slice(0, 100), log.slice(100)).total().clicks_per_request == 3
@@ -174,7 +174,7 @@ def test_a_state_without_earnings_keeps_its_other_metrics():
 
 
 @pytest.mark.parametrize("rate", [0.3, 0.06])
-def test_the_interval_covers_the_true_lift_although_a_requests_clicks_are_correlated(rate):
+def test_interval_covers_the_true_lift_despite_correlated_clicks(rate):
     rng, n, covered = np.random.default_rng(7), 1_500, []
     for _ in range(300):
         is_random = rng.random(n) < 0.15
@@ -225,7 +225,7 @@ def with_lift(items, policy, random, first=0):
         *("unclear lift", "lift", "two items", "one best item", "position bias", "slates", "young"),
     ],
 )
-def test_a_loop_with_perfect_predictions_is_judged_by_what_it_earns(log, good, words):
+def test_loop_with_perfect_predictions_is_judged_by_its_reward(log, good, words):
     metrics = new_metrics(MetricsSpec(loop=LoopSpec("click", logs_all=True)))
     metrics.update(np.float32([0.01, 0.99] * 50), np.float32([0, 1] * 50), np.full(100, START))
     assert verdict_on(metrics).good
@@ -242,7 +242,7 @@ def test_an_old_lift_does_not_hide_a_new_collapse():
     assert "collapsed" in loop_problem(earnings_of(*before, *after)).text
 
 
-def test_every_display_leads_with_what_the_loop_earns():
+def test_every_display_shows_the_loops_reward_first():
     metrics = new_metrics(MetricsSpec(loop=LoopSpec("click")))
     metrics.earnings.update([log_of(slates(7, 1), RANDOM[:, None], served_randomly=RANDOM)])
     loop, problem = metrics.earnings.metrics(), loop_problem(metrics.earnings)

@@ -26,7 +26,7 @@ INDEPENDENT = {"@attributes", "@vectors", "@histories"}
     ("counted", "expected"),
     [("item", [{*INDEPENDENT, "@statistics"}]), ("brand", [INDEPENDENT, {"@statistics"}])],
 )
-def test_independent_reads_go_out_in_one_pull(counted, expected):
+def test_independent_reads_are_combined_into_one_pull(counted, expected):
     job = job_text(
         features=FEATURES,
         statistics={"of": [counted]},

@@ -50,7 +50,7 @@ def by_a_replica(kind: str, shard: Shard, base: Block, batch: Batch) -> F32:
 @pytest.mark.parametrize(
     ("kind", "by_example"), [("logistic", True), ("logistic", False), ("fm", False)]
 )
-def test_it_predicts_what_a_replica_restored_at_that_epoch_does(
+def test_frozen_model_predicts_like_a_replica_restored_at_the_same_epoch(
     kind: str, by_example: bool
 ) -> None:
     shard = make_shard(kind)
@@ -70,7 +70,7 @@ def test_it_predicts_what_a_replica_restored_at_that_epoch_does(
     assert not np.array_equal(expected, by_a_replica(kind, shard, shard.export(0), later.batch))
 
 
-def test_it_is_as_old_as_was_asked_and_sees_a_small_share() -> None:
+def test_frozen_model_has_the_configured_age_and_scores_a_small_sample() -> None:
     shard = make_shard()
     learner = example_learner(shard)
     frozen = FrozenModel(FROZEN_S, make_model(), FEATURES.layout)
@@ -100,7 +100,7 @@ def test_it_is_as_old_as_was_asked_and_sees_a_small_share() -> None:
     assert 0.01 * end < requested <= 0.02 * end
 
 
-def test_a_copy_from_before_a_rollback_predicts_nothing_after_it() -> None:
+def test_frozen_copy_from_before_a_rollback_is_not_used_afterward() -> None:
     shard = make_shard()
     learner = example_learner(shard)
     frozen = FrozenModel(FROZEN_S, make_model(), FEATURES.layout)
@@ -114,7 +114,7 @@ def test_a_copy_from_before_a_rollback_predicts_nothing_after_it() -> None:
 
 
 @pytest.mark.system
-def test_comparing_changes_nothing_that_is_learned() -> None:
+def test_frozen_model_comparison_does_not_affect_training() -> None:
     batches = prepared(*(records(begin, begin + STEP) for begin in range(0, 9_600, STEP)))
     digests, summaries = [], []
     for frozen_s in (None, FROZEN_S):

@@ -80,7 +80,7 @@ def same(first: dict[str, F32], other: dict[str, F32]) -> None:
 
 
 @pytest.mark.parametrize("experts", [None, 2])
-def test_a_head_whose_label_is_always_missing_is_never_touched(experts: int | None) -> None:
+def test_head_whose_label_is_always_missing_is_never_updated(experts: int | None) -> None:
     labels = labels_of(1)
     labels[:, 1] = np.nan
     shard = learned((CLICK, DWELL), labels, experts)
@@ -95,7 +95,7 @@ def test_a_head_whose_label_is_always_missing_is_never_touched(experts: int | No
 
 @settings(deadline=None, max_examples=8)
 @given(seed=st.integers(0, 1_000), experts=st.sampled_from([None, 2]))
-def test_a_weight_of_none_is_a_label_that_is_missing(seed: int, experts: int | None) -> None:
+def test_zero_head_weight_is_equivalent_to_a_missing_label(seed: int, experts: int | None) -> None:
     """To the bit, in everything that is learned: so a missing label has no share in what heads have in common."""
     labels = labels_of(seed)
     none = learned((CLICK, DWELL._replace(weight=0.0)), labels, experts)
@@ -105,7 +105,9 @@ def test_a_weight_of_none_is_a_label_that_is_missing(seed: int, experts: int | N
 
 @settings(deadline=None, max_examples=8)
 @given(seed=st.integers(0, 1_000), experts=st.sampled_from([None, 2]))
-def test_heads_with_the_same_label_and_loss_learn_the_same(seed: int, experts: int | None) -> None:
+def test_heads_with_the_same_label_and_loss_train_identically(
+    seed: int, experts: int | None
+) -> None:
     labels = np.repeat(labels_of(seed)[:, 1:], 2, axis=1)
     found = weights(learned((DWELL, DWELL._replace(name="again")), labels, experts))
     assert found["0"].any()
@@ -114,7 +116,7 @@ def test_heads_with_the_same_label_and_loss_learn_the_same(seed: int, experts: i
         np.testing.assert_array_equal(found[name], found[name.replace("dwell", "again")])
 
 
-def test_a_head_says_the_more_the_more_it_weighs() -> None:
+def test_head_influence_grows_with_its_weight() -> None:
     labels = labels_of(2)
     alone = labels.copy()
     alone[:, 1] = np.nan

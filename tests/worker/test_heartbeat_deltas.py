@@ -115,7 +115,7 @@ def plain(heartbeat: WorkerHeartbeat) -> object:
 
 
 @pytest.mark.parametrize("run", range(2))
-def test_merged_metrics_are_those_of_whole_heartbeats_whatever_happens(run: int) -> None:
+def test_metrics_merged_from_deltas_match_full_heartbeats_under_any_faults(run: int) -> None:
     seed = seed_of(run)
     print("seed", seed)
     random = np.random.default_rng(seed)

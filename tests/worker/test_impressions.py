@@ -101,7 +101,7 @@ def test_a_batch_has_as_many_whole_records_as_fit(
 
 
 @given(st.lists(st.lists(st.none() | st.floats(0, 9), max_size=4), min_size=1, max_size=12))
-def test_a_record_is_learned_whole_or_not_at_all(records: list[Prices]) -> None:
+def test_record_is_trained_on_atomically(records: list[Prices]) -> None:
     [batch] = prepare([piece(100, records)], EXAMPLES, ManualClock(5))
     good = [i for i, prices in enumerate(records) if prices and None not in prices]
     expected = [100 + i for i in good for _ in records[i]]
@@ -142,7 +142,7 @@ def learned(stream: list[MicroBatch], examples: ExampleSpec) -> tuple[dict[str, 
     }, predicted
 
 
-def test_lists_teach_the_same_as_a_flat_log() -> None:
+def test_list_records_train_the_same_model_as_a_flat_log() -> None:
     random = np.random.default_rng(7)
     records: list[Prices] = [random.random(4).tolist() for _ in range(60)]
     stream = list(batches(iter([piece(0, records)]), 0, lambda _: 32, None, Sizes(EXPLODE.sizes)))
@@ -160,7 +160,7 @@ def test_lists_teach_the_same_as_a_flat_log() -> None:
     np.testing.assert_array_equal(np.concatenate(predicted), np.concatenate(again))
 
 
-def test_the_quarantined_text_shows_the_item_to_blame() -> None:
+def test_quarantined_record_shows_the_offending_item() -> None:
     [batch] = prepare([piece(0, [[1.0, None, 2.0]])], EXAMPLES, ManualClock())
     [rejected] = batch.records.rejected
     assert '"item": 1, "price": null' in rejected.record

@@ -48,7 +48,7 @@ def test_only_a_model_with_layers_needs_lookups() -> None:
     assert not learner_of("fm")[0].needs_lookups
 
 
-def test_the_first_batch_is_predicted_as_the_machine_alone_would() -> None:
+def test_first_batch_predictions_equal_the_factorization_machine_alone() -> None:
     """By example, so the second half of the batch knows of the first; only then do the layers have a say."""
     (deep, deep_shard), (machine, _) = learner_of("deepfm"), learner_of("fm")
     for batch, same in ((FIRST, True), (NEXT, False)):
@@ -60,7 +60,7 @@ def test_the_first_batch_is_predicted_as_the_machine_alone_would() -> None:
     assert deep_shard.pull_dense()["mlp.out.weight"].any()
 
 
-def test_layers_learn_what_the_machine_cannot() -> None:
+def test_layers_learn_patterns_that_the_factorization_machine_cannot() -> None:
     """Whether a number lies within bounds: linear in nothing that the machine is given."""
     losses = {}
     for kind in ("fm", "deepfm"):
@@ -76,7 +76,7 @@ def test_layers_learn_what_the_machine_cannot() -> None:
     assert losses["deepfm"] < 0.7 * losses["fm"], losses
 
 
-def test_a_repeat_and_a_batch_without_examples_teach_nothing() -> None:
+def test_duplicate_and_empty_batches_cause_no_update() -> None:
     learner, shard = learner_of("deepfm")
     assert learn(learner, FIRST).probabilities is not None
     before = shard.digest()
@@ -90,7 +90,7 @@ def test_a_repeat_and_a_batch_without_examples_teach_nothing() -> None:
 
 
 @pytest.mark.parametrize("value", [1e20, 1e30])
-def test_what_is_not_finite_drops_the_batch_whole(value: float) -> None:
+def test_non_finite_values_drop_the_whole_batch(value: float) -> None:
     learner, shard = learner_of("deepfm")
     learn(learner, FIRST)
     rows, dense = shard.table(TABLE).export(), shard.pull_dense()

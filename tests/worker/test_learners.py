@@ -72,7 +72,7 @@ def counting_shards(number: int) -> list[Shard]:
 
 @pytest.mark.parametrize("what", ["nan logit", "inf logit", "nan", "inf", "too large"])
 @pytest.mark.parametrize("number", [1, 3])
-def test_a_batch_that_is_not_finite_is_dropped_whole(what: str, number: int) -> None:
+def test_non_finite_batch_is_dropped_entirely(what: str, number: int) -> None:
     shards = counting_shards(number)
     learner = batch_learner(Broken(what), shards)
     first = learn(learner, FIRST)
@@ -102,7 +102,7 @@ def learners() -> list[tuple[Learner, Shard]]:
 
 @pytest.mark.parametrize("kind", ["logistic", "fm"])
 @pytest.mark.parametrize("spoilers", [{5: np.nan}, {5: np.inf}, {0: -np.inf, 39: 1e20}])
-def test_what_spoils_the_gradients_of_a_batch_is_left_out_of_it(
+def test_examples_that_corrupt_gradients_are_removed_from_the_batch(
     kind: str, spoilers: dict[int, float]
 ) -> None:
     """The others teach what they would if it had no numbers, and no error."""
@@ -128,7 +128,7 @@ def test_what_spoils_the_gradients_of_a_batch_is_left_out_of_it(
 
 
 @pytest.mark.parametrize("value", [np.nan, np.inf, -np.inf])
-def test_learning_by_example_drops_a_batch_with_inputs_that_are_no_numbers(value: float) -> None:
+def test_per_example_training_drops_a_batch_with_non_finite_inputs(value: float) -> None:
     learner, shard = learners()[1]
     learn(learner, FIRST)
     weights = shard.table(TABLE).export().weights
@@ -148,7 +148,7 @@ def test_learning_by_example_drops_a_batch_with_inputs_that_are_no_numbers(value
 
 
 @pytest.mark.parametrize("number", [0, 1], ids=["batch", "example"])
-def test_a_batch_without_examples_moves_the_position(number: int) -> None:
+def test_empty_batch_advances_the_position(number: int) -> None:
     learner, shard = learners()[number]
     learned = learn(learner, prepared(unusable(records(0, 40)))[0])
     assert learned.probabilities is not None
@@ -158,7 +158,7 @@ def test_a_batch_without_examples_moves_the_position(number: int) -> None:
 
 
 @pytest.mark.parametrize("number", [0, 1], ids=["batch", "example"])
-def test_a_repeat_teaches_nothing(number: int) -> None:
+def test_duplicate_batch_causes_no_update(number: int) -> None:
     learner, shard = learners()[number]
     assert learn(learner, FIRST).probabilities is not None
     before = shard.digest()
@@ -168,14 +168,14 @@ def test_a_repeat_teaches_nothing(number: int) -> None:
 
 
 @pytest.mark.parametrize("number", [0, 1], ids=["batch", "example"])
-def test_predictions_are_from_before_learning(number: int) -> None:
+def test_predictions_are_made_before_the_update(number: int) -> None:
     learner, _ = learners()[number]
     learned = learn(learner, prepared(records(0, 1))[0])
     assert learned.probabilities is not None
     assert learned.probabilities.tolist() == [0.5]
 
 
-def test_examples_in_batches_of_one_are_the_batch_learner() -> None:
+def test_example_and_batch_learners_agree_at_batch_size_one() -> None:
     """Both take the same step where an example is a batch of its own and no fid comes twice in it."""
     (by_batch, left), (by_example, right) = learners()
     for offset in range(120):
@@ -192,7 +192,7 @@ def test_examples_in_batches_of_one_are_the_batch_learner() -> None:
     np.testing.assert_allclose(rows[0], rows[1], atol=1e-6)
 
 
-def test_what_a_shard_rejects_is_raised() -> None:
+def test_shard_rejection_is_raised() -> None:
     shard = make_shard(capacity_rows=3)
     for learner in (batch_learner(make_model(), [shard]), example_learner(shard)):
         with pytest.raises(TableFullError):
@@ -214,7 +214,7 @@ def test_a_push_of_a_former_owner_is_rejected(number: int) -> None:
     assert learn(present[number], NEXT).probabilities is not None
 
 
-def test_learning_by_example_asks_for_one_table() -> None:
+def test_per_example_training_requires_a_single_table() -> None:
     spec = FeatureSpec((Categorical("a", "a", 1, table="x"), Categorical("b", "b", 2, table="y")))
     shard = Shard(ShardSpec("m", (), (DenseSpec("linear", (1,), Sgd(1.0)),)))
     with pytest.raises(WorkerError, match="grain: batch"):
@@ -224,13 +224,13 @@ def test_learning_by_example_asks_for_one_table() -> None:
 @pytest.mark.parametrize(
     "batch", [replace(FIRST.batch, spans=()), replace(FIRST.batch, labels=None)]
 )
-def test_a_batch_to_predict_is_nothing_to_learn_from(batch: Batch) -> None:
+def test_prediction_batch_cannot_be_used_for_training(batch: Batch) -> None:
     for learner, _ in learners():
         with pytest.raises(WorkerError, match="assemble the batch from a stream"):
             learn(learner, replace(FIRST, batch=batch))
 
 
-def test_fm_predicts_what_its_forward_pass_says() -> None:
+def test_fm_predictions_match_its_forward_pass() -> None:
     shard, model = make_shard("fm"), make_model("fm")
     lookups = ready(FIRST).lookups
     rows = shard.pull({TABLE: lookups[TABLE].fids})
@@ -244,7 +244,7 @@ def test_fm_predicts_what_its_forward_pass_says() -> None:
     ("pooling", "second_slot", "distinct"),
     [(None, 2, True), ("sum", 2, False), (None, 1, False)],
 )
-def test_the_shard_is_told_whether_an_examples_fids_must_differ(
+def test_push_indicates_whether_an_examples_fids_are_distinct(
     monkeypatch: pytest.MonkeyPatch, pooling: Pooling | None, second_slot: int, distinct: bool
 ) -> None:
     """What it is told decides whether learning takes the faster path; the bits are the same."""

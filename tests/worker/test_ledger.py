@@ -36,7 +36,7 @@ def with_rejected(good: MicroBatch, *offsets: int) -> MicroBatch:
 
 
 @pytest.mark.parametrize("by_example", [False, True])
-def test_every_example_is_judged_before_it_is_learned(by_example: bool) -> None:
+def test_every_example_is_evaluated_before_training(by_example: bool) -> None:
     worker = LonelyWorker([make_shard()], by_example=by_example)
     whole = prepared(records(0, 50), records(50, 90))
     assert [worker.learn(batch) for batch in whole] == [50, 40]
@@ -51,7 +51,7 @@ def test_every_example_is_judged_before_it_is_learned(by_example: bool) -> None:
 
 
 @pytest.mark.parametrize("by_example", [False, True])
-def test_a_repeat_is_not_counted_again(by_example: bool) -> None:
+def test_duplicate_batch_is_not_counted_again(by_example: bool) -> None:
     worker = LonelyWorker([make_shard()], by_example=by_example)
     torn = prepared(with_rejected(records(0, 50), 7, 9))[0]
     assert worker.learn(torn) == 48
@@ -63,7 +63,7 @@ def test_a_repeat_is_not_counted_again(by_example: bool) -> None:
 
 
 @pytest.mark.parametrize("by_example", [False, True])
-def test_records_that_a_restored_shard_gets_in_other_batches_are_counted_once(by_example) -> None:
+def test_records_rebatched_for_a_restored_shard_are_counted_once(by_example) -> None:
     shards, seen = [make_shard()], []
     worker = LonelyWorker(
         shards, by_example=by_example, on_batch=lambda batch, *_: seen.extend(batch.places.tolist())
@@ -109,7 +109,7 @@ def test_a_batch_that_is_not_finite_is_counted_and_reported(
     assert worker.ledger.quarantine.dropped_positions == 10
 
 
-def test_examples_with_the_time_of_another_are_counted_once() -> None:
+def test_retimed_examples_are_counted_once() -> None:
     worker = LonelyWorker([make_shard()])
     [batch] = prepared(records(0, 50))
     for _ in range(2):
@@ -117,7 +117,7 @@ def test_examples_with_the_time_of_another_are_counted_once() -> None:
     assert worker.ledger.counters.retimed == worker.state.counters.retimed == 3
 
 
-def test_a_number_that_spoils_a_batch_costs_its_record() -> None:
+def test_number_that_would_corrupt_a_batch_rejects_only_its_record() -> None:
     worker = LonelyWorker(
         [make_shard()], metrics=MetricsSpec(group_by=("user",), window_s=60.0, frozen_s=None)
     )
@@ -134,7 +134,9 @@ def test_a_number_that_spoils_a_batch_costs_its_record() -> None:
 
 
 @pytest.mark.parametrize("by_example", [False, True])
-def test_a_batch_of_rejected_records_moves_the_position_and_is_no_loss(by_example: bool) -> None:
+def test_fully_rejected_batch_advances_the_position_and_is_not_counted_as_lost(
+    by_example: bool,
+) -> None:
     shard = make_shard()
     worker = LonelyWorker([shard], by_example=by_example)
     assert worker.learn(prepared(with_rejected(records(0, 5), 0, 1, 2, 3, 4))[0]) == 0
@@ -144,7 +146,7 @@ def test_a_batch_of_rejected_records_moves_the_position_and_is_no_loss(by_exampl
     assert worker.ledger.counters.batches_dropped == 0
 
 
-def test_what_the_shards_reject_counts_for_nothing() -> None:
+def test_batches_rejected_by_shards_are_not_counted() -> None:
     worker = LonelyWorker([make_shard(capacity_rows=2)])
     with pytest.raises(TableFullError):
         worker.learn(prepared(with_rejected(records(0, 50), 7))[0])
@@ -165,7 +167,7 @@ def test_examples_are_grouped_by_a_column_of_the_stream() -> None:
     }
 
 
-def test_a_column_to_group_by_that_is_not_there_is_found_before_anything_is_learned() -> None:
+def test_missing_group_by_column_is_detected_before_training() -> None:
     shard = make_shard()
     worker = LonelyWorker(
         [shard], metrics=MetricsSpec(group_by=("nowhere",), window_s=60.0, frozen_s=None)
@@ -176,7 +178,7 @@ def test_a_column_to_group_by_that_is_not_there_is_found_before_anything_is_lear
     assert worker.ledger.examples == 0
 
 
-def test_an_observer_sees_what_was_learned_and_the_predictions_before() -> None:
+def test_observer_gets_trained_batches_and_their_pre_update_predictions() -> None:
     seen: list[tuple[MicroBatch, Batch, F32]] = []
     worker = LonelyWorker(
         [make_shard()], by_example=True, on_batch=lambda *batch: seen.append(batch)
@@ -195,7 +197,7 @@ def test_an_observer_sees_what_was_learned_and_the_predictions_before() -> None:
     lateness=st.integers(0, 50),
     batch=st.integers(1, 15),
 )
-def test_late_is_what_comes_long_after_a_later_event(
+def test_example_is_late_if_it_arrives_long_after_a_newer_event(
     times: list[int], lateness: int, batch: int
 ) -> None:
     """Whatever the batches."""
@@ -218,7 +220,7 @@ def test_late_is_what_comes_long_after_a_later_event(
     assert ledger.event_ts_us == clocks[-1]
 
 
-def test_a_second_pass_is_learned_from_and_does_not_flatter_the_metrics() -> None:
+def test_second_pass_is_trained_on_but_does_not_inflate_metrics() -> None:
     shard = make_shard()
     worker = LonelyWorker([shard], passes=2)
     first = prepared(records(0, 50))
@@ -229,7 +231,7 @@ def test_a_second_pass_is_learned_from_and_does_not_flatter_the_metrics() -> Non
     assert shard.positions() == {"p": 50, name_in_pass("p", 1): 50}
 
 
-def test_metrics_are_the_same_however_often_they_are_looked_at() -> None:
+def test_metrics_do_not_depend_on_how_often_they_are_read() -> None:
     seldom, often = (
         Ledger(ProgressiveMetrics(MetricsSpec(window_s=7.0, frozen_s=None)), Quarantine())
         for _ in range(2)

@@ -58,7 +58,7 @@ def worker_of(plan: Plan, command: Command) -> WorkerLoop:
 
 
 @pytest.mark.parametrize("kind", ["logistic", "deepfm"])
-def test_one_worker_without_staleness_learns_what_one_process_does(kind: str) -> None:
+def test_single_worker_without_staleness_matches_single_process_training(kind: str) -> None:
     plan = plan_of(Job(kind, shards=2, records=3_000, malformed_share=0.01, passes=2))
     with LocalRun(plan, clock=SystemClock(), serve=False) as run:
         run.run(threading.Event())
@@ -77,7 +77,7 @@ def test_one_worker_without_staleness_learns_what_one_process_does(kind: str) ->
     assert ProgressiveMetrics.from_dict(state.metrics, plan.train.metrics).totals() == totals
 
 
-def test_a_barrier_evens_out_shards_and_nothing_is_asked_of_them_until_it_ends() -> None:
+def test_barrier_aligns_shard_positions_and_blocks_pushes_until_released() -> None:
     shards = shards_of(2)
     command = Command(shards)
     command.assign({0: "ab"})
@@ -104,7 +104,7 @@ def test_a_barrier_evens_out_shards_and_nothing_is_asked_of_them_until_it_ends()
     assert examples_known(command) == 500
 
 
-def test_it_goes_on_as_told_last_where_the_coordinator_is_away() -> None:
+def test_worker_keeps_its_last_assignment_while_the_coordinator_is_down() -> None:
     shards = shards_of(1)
     command = Command(shards)
     command.assign({0: "ab"})
@@ -120,7 +120,7 @@ def test_it_goes_on_as_told_last_where_the_coordinator_is_away() -> None:
     assert examples_known(command) == 500
 
 
-def test_one_that_has_finished_gives_a_shard_that_fell_back_what_it_lacks() -> None:
+def test_finished_worker_replays_missing_records_to_a_reverted_shard() -> None:
     shards = shards_of(2)
     command = Command(shards)
     command.assign({0: "ab"})
@@ -138,7 +138,7 @@ def test_one_that_has_finished_gives_a_shard_that_fell_back_what_it_lacks() -> N
     assert examples_known(command) == 500
 
 
-def test_a_shard_that_does_not_answer_is_suspected_until_it_does() -> None:
+def test_unresponsive_shard_is_suspected_until_it_responds() -> None:
     shards = shards_of(2)
     command = Command(shards)
     command.assign({0: "ab"})
@@ -152,7 +152,7 @@ def test_a_shard_that_does_not_answer_is_suspected_until_it_does() -> None:
     assert_counted_once(shards, SOURCE)
 
 
-def test_a_worker_that_waits_for_a_connection_turns_to_the_new_leader() -> None:
+def test_worker_waiting_for_a_connection_switches_to_the_new_leader() -> None:
     shards = shards_of(2)
     command = Command(shards)
     command.assign({0: "ab"})
@@ -177,7 +177,7 @@ def test_a_worker_that_waits_for_a_connection_turns_to_the_new_leader() -> None:
     assert_counted_once(shards, SOURCE)
 
 
-def test_only_a_new_leader_is_connected_to() -> None:
+def test_worker_reconnects_only_if_the_leader_changes() -> None:
     shards = shards_of(3)
     command = Command(shards)
     command.assign({0: "ab"})
@@ -190,7 +190,7 @@ def test_only_a_new_leader_is_connected_to() -> None:
     assert_counted_once(shards, SOURCE)
 
 
-def test_a_source_that_breaks_is_told_of_once_what_came_before_is_learned() -> None:
+def test_source_failure_is_reported_after_earlier_records_are_trained_on() -> None:
     torn = replace(SOURCE, breaks={"b": 200})
     shards = shards_of(1)
     command = Command(shards)
@@ -210,7 +210,7 @@ def test_a_source_that_breaks_is_told_of_once_what_came_before_is_learned() -> N
     assert examples_known(command) == 500
 
 
-def test_a_shard_that_never_takes_what_it_says_it_lacks_is_given_up(
+def test_worker_fails_if_a_shard_keeps_reporting_a_position_gap(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr("trilith.worker.loop._LAST_PAUSE_S", 0.02)  # between twenty attempts
@@ -228,7 +228,7 @@ def test_a_shard_that_never_takes_what_it_says_it_lacks_is_given_up(
         assert "does not start at this shard's position" in str(command.reports[0].error)
 
 
-def test_an_assignment_that_cannot_be_taken_up_fails_and_the_next_may_do() -> None:
+def test_unusable_assignment_fails_and_the_next_one_can_succeed() -> None:
     shards = shards_of(1)
     command = Command(shards)
     command.assign({0: "ab"})
@@ -240,7 +240,7 @@ def test_an_assignment_that_cannot_be_taken_up_fails_and_the_next_may_do() -> No
         command.wait_for_phase("finished", 0)
 
 
-def test_skips_are_left_out_and_what_was_counted_is_not_counted_again() -> None:
+def test_skipped_ranges_are_excluded_and_records_are_not_counted_twice() -> None:
     shards = shards_of(2)
     command = Command(shards)
     command.assign({0: "ab"}, {"a": ((10, 30),)})
@@ -256,7 +256,7 @@ def test_skips_are_left_out_and_what_was_counted_is_not_counted_again() -> None:
     assert_counted_once(shards, SOURCE)
 
 
-def test_the_only_worker_counts_on_as_if_it_had_never_been_assigned_anew() -> None:
+def test_reassigning_the_only_worker_does_not_change_its_counts() -> None:
     """A window that was open then keeps its exact AUC, which two halves added up do not have."""
     plan = plan_of(Job(records=3_000, partitions=1, batch_size=50))
     states = []
@@ -277,7 +277,7 @@ def test_the_only_worker_counts_on_as_if_it_had_never_been_assigned_anew() -> No
     assert states[0] == states[1]
 
 
-def test_what_nobody_will_count_any_more_is_no_reason_to_wait_for_reports() -> None:
+def test_records_trained_by_a_dead_worker_do_not_block_reports() -> None:
     shards = shards_of(2)
     dead, command = Command(shards), Command(shards)
     dead.assign({0: "ab"})
@@ -292,7 +292,7 @@ def test_what_nobody_will_count_any_more_is_no_reason_to_wait_for_reports() -> N
     assert_counted_once(shards, SOURCE)
 
 
-def test_reports_go_on_while_a_batch_takes_long() -> None:
+def test_reports_continue_during_a_slow_batch() -> None:
     shards = shards_of(1)
     command = Command(shards)
     command.assign({0: "a"})
@@ -310,7 +310,7 @@ def test_reports_go_on_while_a_batch_takes_long() -> None:
     assert stages["compute"] > 0.0
 
 
-def test_one_that_learns_says_so_though_a_checkpoint_was_asked_for_as_it_began() -> None:
+def test_worker_reports_training_despite_a_checkpoint_request_at_startup() -> None:
     """And suspects nobody any more."""
 
     class Asking(Command):
@@ -340,7 +340,7 @@ def test_one_that_learns_says_so_though_a_checkpoint_was_asked_for_as_it_began()
     assert command.reports[0].responded == 1
 
 
-def test_an_actor_says_who_it_is_and_stays_until_it_is_told_to_end() -> None:
+def test_actor_reports_its_identity_and_runs_until_stopped() -> None:
     shards = shards_of(1)
     command = Command(shards)
     command.assign({0: "ab"})
@@ -361,7 +361,7 @@ def test_an_actor_says_who_it_is_and_stays_until_it_is_told_to_end() -> None:
     shards.close()
 
 
-def test_an_actor_whose_loop_fails_says_what_with() -> None:
+def test_actor_reports_the_error_of_a_failed_loop() -> None:
     class Broken(Command):
         def worker_heartbeat(self, report: WorkerHeartbeat) -> DesiredWorkerState:
             raise RuntimeError(f"out of order: {report.worker}")
@@ -384,7 +384,7 @@ def read(plan: Plan, partitions: Sequence[str], *states: Positions) -> list[tupl
     ]
 
 
-def test_readers_of_some_partitions_read_together_what_one_reads() -> None:
+def test_readers_of_partition_subsets_together_match_a_single_reader() -> None:
     plan = plan_of(Job("counting", records=1_000, partitions=3, passes=2))
     names = plan.source.partitions()
     whole = ends_of(read(plan, names))
@@ -403,14 +403,14 @@ def ends_of(spans: Sequence[tuple[int, Span]]) -> Positions:
     return ends
 
 
-def test_each_reader_ends_after_its_share_of_what_is_left() -> None:
+def test_each_reader_stops_after_its_share_of_the_remaining_records() -> None:
     plan = plan_of(Job("counting", records=1_000, partitions=4, max_examples=700))
     names = plan.source.partitions()
     assert sum(ends_of(read(plan, names)).values()) == 700
     assert sum(ends_of(read(plan, names[:1])).values()) == 175
 
 
-def test_each_partition_goes_on_in_the_pass_it_is_in() -> None:
+def test_each_partition_resumes_in_its_current_pass() -> None:
     """They may have had other readers, some of which were further on."""
     plan = plan_of(Job("counting", records=1_000, partitions=2, passes=3, batch_size=100))
     one, two = names = plan.source.partitions()

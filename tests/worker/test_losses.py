@@ -87,12 +87,12 @@ def predicted(loss: str, grain: str, whole: MicroBatch) -> F64:
 
 @pytest.mark.parametrize("grain", ["batch", "example"])
 @pytest.mark.parametrize("loss", ["fake_negative_weighted", "fake_negative_calibration"])
-def test_the_rate_without_fake_negatives_is_found(loss: str, grain: str) -> None:
+def test_fake_negative_losses_recover_the_true_rate(loss: str, grain: str) -> None:
     np.testing.assert_allclose(predicted(loss, grain, with_fake_negatives(5)), RATES, rtol=0.15)
 
 
 @pytest.mark.parametrize("grain", ["batch", "example"])
-def test_a_plain_loss_finds_the_rate_of_the_stream(grain: str) -> None:
+def test_plain_loss_recovers_the_observed_rate(grain: str) -> None:
     """So the test above tests something."""
     np.testing.assert_allclose(
         predicted("logistic", grain, with_fake_negatives(5)), RATES / (1 + RATES), rtol=0.15
@@ -116,14 +116,14 @@ def amounts(seed: int, scale: float) -> tuple[MicroBatch, F64]:
         for j, scale in enumerate([0.01, 1.0, 1e5])
     ],
 )
-def test_expected_amounts_are_found_in_any_unit(loss: str, scale: float, grain: str) -> None:
+def test_expected_amounts_are_learned_at_any_scale(loss: str, scale: float, grain: str) -> None:
     stream, means = amounts(7, scale)
     found = predicted(loss, grain, stream)
     np.testing.assert_allclose(found, means, rtol=0.2, atol=0.1 * scale)
 
 
 @pytest.mark.parametrize("grain", ["batch", "example"])
-def test_numbers_of_any_size_and_sign_are_found(grain: str) -> None:
+def test_regression_learns_labels_of_any_magnitude_and_sign(grain: str) -> None:
     rng = np.random.default_rng(3)
     items = rng.integers(0, 3, 12_000)
     means = np.array([-2e6, -1e6, 3e6]) - 7e8

@@ -87,7 +87,7 @@ def merged(*states: WorkerState) -> WorkerState:
 
 
 @given(seed=st.integers(0, 1_000))
-def test_one_is_itself_and_none_is_nothing(seed: int) -> None:
+def test_merging_one_state_returns_it_and_merging_none_returns_none(seed: int) -> None:
     state = state_of(seed)
     assert merge_states([state]) is state
     assert merge_states([]) is None
@@ -95,7 +95,7 @@ def test_one_is_itself_and_none_is_nothing(seed: int) -> None:
 
 @given(seed=st.integers(0, 1_000), cut=st.integers(0, 60))
 @settings(max_examples=30)
-def test_parts_of_a_stream_add_up_to_it(seed: int, cut: int) -> None:
+def test_merged_states_of_stream_parts_equal_the_whole_stream(seed: int, cut: int) -> None:
     rng = np.random.default_rng(seed)
     arrays = (rng.random(60, np.float32), rng.integers(0, 2, 60).astype(np.float32))
     names = [f"v{i}" for i in rng.integers(0, 5, 60)]
@@ -107,7 +107,7 @@ def test_parts_of_a_stream_add_up_to_it(seed: int, cut: int) -> None:
     assert plain(merge_states(halves)) == plain(whole)
 
 
-def test_settings_are_those_of_the_last() -> None:
+def test_merged_state_uses_the_settings_of_the_last_state() -> None:
     old = WorkerState(
         ProgressiveMetrics(MetricsSpec(total_bins=32, window_s=60.0, frozen_s=None)).to_dict(),
         examples=5,
@@ -118,13 +118,13 @@ def test_settings_are_those_of_the_last() -> None:
     assert ProgressiveMetrics.from_dict(both.metrics, SPEC).totals().examples == 20
 
 
-def test_metrics_that_are_none_cannot_be_added_up() -> None:
+def test_malformed_metrics_cannot_be_merged() -> None:
     for metrics in ({}, {"spec": {"window": 3}}, {"spec": {"group_by": ()}}):
         with pytest.raises(WorkerStateError, match="cannot merge the workers' metrics"):
             merge_states([state_of(1), WorkerState(metrics)])
 
 
-def test_passes_are_those_of_the_latest_assignment() -> None:
+def test_merged_passes_come_from_the_latest_assignment() -> None:
     ended = PassProgress(60_000, "a", 3, 60_000, 6_000, generation=2)
     latest = PassProgress(31_000, "a", 3, 30_000, 3_000, made=1.3, generation=3)
     states = [replace(state_of(0), passes=passes) for passes in (ended, latest)]

@@ -159,7 +159,7 @@ lives = st.lists(
     examples=st.sampled_from([ONE_ID, TIMED_ID]),
 )  # fmt: skip
 @settings(max_examples=60)
-def test_an_event_that_comes_again_is_learned_once_whoever_dies_or_falls_back(
+def test_duplicate_event_is_trained_on_once_despite_crashes_and_rollbacks(
     shards: int,
     schedule: list[Life],
     passes: int,
@@ -190,7 +190,7 @@ def test_an_event_that_comes_again_is_learned_once_whoever_dies_or_falls_back(
     }
 
 
-def test_what_comes_again_is_counted_apart() -> None:
+def test_duplicate_events_are_counted_separately() -> None:
     source = Delivered({"a": 40}, again={("a", 3): ("a", 1), ("a", 30): ("a", 1)})
     shard = new_shard()
     ledger = learn([shard], source, 8).ledger
@@ -199,7 +199,7 @@ def test_what_comes_again_is_counted_apart() -> None:
     assert ledger.positions == shard.positions() == {"a": 40}
 
 
-def test_an_event_without_a_name_is_learned_from() -> None:
+def test_event_without_an_id_is_trained_on() -> None:
     again = {("a", offset): ("a", 0) for offset in range(1, 10)}
     source = Delivered({"a": 20}, again=again, unnamed=frozenset(range(3, 10)))
     shard = new_shard()
@@ -207,7 +207,7 @@ def test_an_event_without_a_name_is_learned_from() -> None:
     assert counted([shard])[identity("a", 0)] == 8
 
 
-def test_an_event_is_remembered_for_its_window() -> None:
+def test_event_id_is_remembered_for_the_deduplication_window() -> None:
     """Within one batch, and over many; in a log with a few events a window as well."""
     for seconds, batch_size, repeats in ((1, 4, 50), (1, 99, 50), (120, 4, 0), (120, 99, 0)):
         source = Delivered(
@@ -229,7 +229,7 @@ def test_examples_of_one_record_are_one_event() -> None:
         assert (ledger.examples, ledger.counters.repeated) == (20, 20)
 
 
-def test_shards_elsewhere_know_what_was_learned() -> None:
+def test_deduplication_works_with_remote_shards() -> None:
     source = Delivered({"a": 60, "b": 40}, again={("a", n + 7): ("a", n) for n in range(0, 40, 9)})
     for staleness in (0, 2):
         held = [new_shard(number) for number in range(2)]

@@ -90,7 +90,7 @@ def run(learner: Learner, batches: Sequence[Prepared]) -> list[Outcome]:
 
 @pytest.mark.parametrize("kind", ["logistic", "fm", "deepfm"])
 @pytest.mark.parametrize("number", [1, 3])
-def test_one_batch_at_a_time_it_is_the_batch_learner_bit_for_bit(kind: str, number: int) -> None:
+def test_pipeline_with_one_batch_in_flight_equals_the_batch_learner(kind: str, number: int) -> None:
     def model() -> Model:
         return build_model("deepfm", FEATURES.layout, {"dim": 4, "hidden": [8]})
 
@@ -192,7 +192,7 @@ def mixed(number: int, size: int = 20) -> MicroBatch:
 
 
 @pytest.mark.parametrize("staleness", [0, 1, 3])
-def test_the_first_push_of_any_partition_is_there_before_its_second(staleness: int) -> None:
+def test_first_push_of_a_partition_is_acknowledged_before_the_second(staleness: int) -> None:
     """A shard takes anything as the first: were that lost, nobody would miss it."""
     shards = Shards(counting_specs(2), np.random.default_rng(1))
     client = Watching(shards)
@@ -227,7 +227,7 @@ class Meeting(Counting):
         return super().forward(inputs)
 
 
-def test_the_next_pull_and_the_last_push_are_in_flight_while_one_computes() -> None:
+def test_next_pull_and_previous_push_overlap_with_computation() -> None:
     shards = Shards(counting_specs(2), np.random.default_rng(1))
     client = Watching(shards)
     changed = threading.Condition()
@@ -272,9 +272,7 @@ class Sometimes(Counting):
 
 @pytest.mark.parametrize("staleness", [0, 1, 3])
 @pytest.mark.parametrize("number", [1, 2])
-def test_what_is_not_finite_drops_the_same_batches_and_no_others(
-    staleness: int, number: int
-) -> None:
+def test_pipeline_drops_exactly_the_same_non_finite_batches(staleness: int, number: int) -> None:
     shards = Shards(counting_specs(number), np.random.default_rng(1))
     batches = stream(16)
     reference = [Shard(spec) for spec in counting_specs(number)]
@@ -294,7 +292,7 @@ def test_what_is_not_finite_drops_the_same_batches_and_no_others(
         *more((seed, staleness) for seed in range(6, 12) for staleness in (0, 1, 3)),
     ],
 )
-def test_whatever_fails_is_raised_and_what_was_acknowledged_is_known(
+def test_any_failure_is_raised_and_acknowledged_pushes_are_tracked(
     seed: int, staleness: int
 ) -> None:
     print("seed", seed)

@@ -70,7 +70,7 @@ def test_a_batch_of_several_partitions_is_one_line_and_counted_once(tmp_path: Pa
         assert again.drop_batch((Span("q", 2, 4),), "dropped")
 
 
-def test_partitions_are_counted_apart() -> None:
+def test_partitions_are_counted_separately() -> None:
     quarantine = Quarantine()
     assert quarantine.add([bad(5), bad(5, partition="q")]) == 2
     assert quarantine.add([bad(5), bad(4, partition="q")]) == 0
@@ -102,7 +102,7 @@ def test_the_file_never_exceeds_its_bound_and_counting_continues(tmp_path: Path)
     assert quarantine.unwritten == 20 - len(lines(path))
 
 
-def test_a_failing_disk_is_logged_once_and_stops_nothing(
+def test_disk_failure_is_logged_once_and_is_not_fatal(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     (tmp_path / "file").write_text("in the way")
@@ -121,7 +121,7 @@ def test_the_number_of_reasons_is_bounded() -> None:
     assert quarantine.reasons[OTHER_REASONS] == 800
 
 
-def test_going_back_counts_again_and_writes_nothing_twice(tmp_path: Path) -> None:
+def test_rollback_recounts_records_without_writing_duplicates(tmp_path: Path) -> None:
     path = tmp_path / "dead.jsonl"
     quarantine = Quarantine(path)
     quarantine.add([bad(1), bad(2, "worse")])
@@ -144,7 +144,7 @@ def test_going_back_counts_again_and_writes_nothing_twice(tmp_path: Path) -> Non
     st.sets(st.integers(0, 39)),
     st.lists(st.tuples(st.integers(0, 40), st.integers(0, 40)), max_size=5),
 )
-def test_whenever_it_dies_every_record_is_counted_and_written_once(
+def test_every_record_is_counted_and_written_once_despite_any_crash(
     offsets: set[int], lives: list[tuple[int, int]]
 ) -> None:
     """A life saves its state at one place, reads on, and dies; the next resumes from what was saved."""

@@ -161,7 +161,7 @@ def test_a_state_of_an_earlier_release_starts_the_metrics_from_zero():
 
 @pytest.mark.parametrize("name", [SOURCE, WAIT, CATALOG, "item"])
 @pytest.mark.parametrize("values", [[None, None], [np.inf, -1.0], ["[/x]", ""], [[1, 2], None]])
-def test_odd_values_give_finite_metrics(name, values):
+def test_unusual_values_give_finite_metrics(name, values):
     log = feed_log([1, 2], wait=1).drop_columns(name).append_column(name, pa.array(values))
     assert json.dumps(earnings_of(log).metrics(), allow_nan=False)
 

@@ -126,7 +126,7 @@ def live(
     examples=st.sampled_from([ONE_ID, TIMED_ID]),
 )  # fmt: skip
 @settings(max_examples=100)
-def test_every_record_is_learned_once_whoever_dies_or_falls_back(
+def test_every_record_is_trained_on_once_despite_crashes_and_rollbacks(
     shards: int,
     schedule: list[Life],
     passes: int,
@@ -182,7 +182,7 @@ def shard_for(kind: str) -> Shard:
 
 
 @pytest.mark.parametrize("kind", ["logistic", "fm", "deepfm", "dcn", "counting", "by example"])
-def test_a_batch_that_is_ruled_out_whole_moves_the_position_and_nothing_else(kind: str) -> None:
+def test_fully_skipped_batch_only_advances_the_position(kind: str) -> None:
     by_example = kind == "by example"
     kind = "logistic" if by_example else kind
     shard = shard_for(kind)

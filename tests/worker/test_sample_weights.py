@@ -51,7 +51,7 @@ def step(kind: str, log: Prepared) -> TrainingStep:
 
 
 @pytest.mark.parametrize("kind", ["logistic", "fm"])
-def test_in_a_batch_a_weight_is_as_many_examples(kind: str) -> None:
+def test_batch_sample_weight_is_equivalent_to_repeated_examples(kind: str) -> None:
     found, expected = step(kind, weighed(WEIGHTS)), step(kind, repeated(WEIGHTS))
     by_fid = dict(zip(expected.rows[TABLE].fids.tolist(), expected.rows[TABLE].grads, strict=True))
     for fid, gradient in zip(found.rows[TABLE].fids.tolist(), found.rows[TABLE].grads, strict=True):
@@ -87,14 +87,14 @@ def test_weights_of_one_change_nothing(grain: str) -> None:
 
 
 @pytest.mark.parametrize("grain", ["batch", "example"])
-def test_a_weight_of_none_teaches_nothing(grain: str) -> None:
+def test_zero_weight_causes_no_update(grain: str) -> None:
     nothing = weighed(np.zeros(60, np.float32), NEXT)
     before, after = state(grain, LOG), state(grain, LOG, nothing)
     assert all(np.array_equal(after[fid], before[fid]) for fid in before)
     assert not any(after[fid][0] for fid in after.keys() - before.keys())
 
 
-def test_by_example_a_weight_is_about_as_many_steps() -> None:
+def test_per_example_sample_weight_approximates_repeated_steps() -> None:
     """One step of three times the error, where three smaller ones would each see the one before."""
     found, expected = state("example", weighed(WEIGHTS)), state("example", repeated(WEIGHTS))
     plain = state("example", LOG)

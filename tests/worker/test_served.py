@@ -116,7 +116,7 @@ class FrozenModel:
         return np.arange(batch.size), np.full(batch.size, 0.5, np.float32)
 
 
-def test_comparisons_with_other_models_use_the_predictions_at_training_time(tmp_path):
+def test_model_comparisons_use_training_time_predictions(tmp_path):
     records = records_of(score=[0.1, 0.9, 0.1, None])
     metrics = metrics_of(plan_of(tmp_path), records, FrozenModel())
     assert metrics.totals().log_loss == pytest.approx(-np.log([0.1, 0.1, 0.1, 0.5]).mean())

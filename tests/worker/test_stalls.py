@@ -51,7 +51,7 @@ def live() -> LiveIds:
 
 
 @pytest.mark.parametrize("staleness", [0, 2])
-def test_a_quiet_night_is_no_stall(staleness: int) -> None:
+def test_idle_stream_is_not_a_stall(staleness: int) -> None:
     clock, command = ManualClock(), Command(shards_of(2, seed=1))
     command.assign({0: "a"})
     loop = worker(0, command, ONE_ID, opened(live(), ONE_ID, BATCH), staleness, clock=clock)
@@ -63,7 +63,7 @@ def test_a_quiet_night_is_no_stall(staleness: int) -> None:
 
 
 @pytest.mark.parametrize("staleness", [0, 2])
-def test_a_push_that_hangs_is_one_until_it_is_answered(staleness: int) -> None:
+def test_hung_push_is_a_stall_until_it_completes(staleness: int) -> None:
     clock, shards, responded = ManualClock(), shards_of(2, seed=1), threading.Event()
     command = Command(shards)
     command.assign({0: "a"})
@@ -85,7 +85,7 @@ def test_a_push_that_hangs_is_one_until_it_is_answered(staleness: int) -> None:
         command.wait(lambda report: report.stalled_s == 0.0, 0)
 
 
-def test_a_source_that_does_not_answer_is_one() -> None:
+def test_unresponsive_source_is_a_stall() -> None:
     clock, command, source = ManualClock(), Command(shards_of(1, seed=1)), live()
     command.assign({0: "a"})
     loop = worker(0, command, ONE_ID, opened(source, ONE_ID, BATCH), clock=clock)

@@ -93,7 +93,7 @@ def run(worker: LonelyWorker, begin: int, batch: int, batches: int) -> None:
 @pytest.mark.parametrize("by_example", [False, True])
 @given(batch=st.integers(1, 30), stops=st.lists(st.integers(0, 12), max_size=3))
 @settings(max_examples=20)
-def test_a_worker_that_resumes_ends_as_one_that_never_stopped(
+def test_resumed_worker_ends_in_the_same_state_as_an_uninterrupted_one(
     by_example: bool, batch: int, stops: list[int]
 ) -> None:
     whole = worker_on(make_shard(), by_example=by_example)
@@ -113,7 +113,7 @@ def test_a_worker_that_resumes_ends_as_one_that_never_stopped(
 
 
 @pytest.mark.system
-def test_going_back_forgets_what_came_after() -> None:
+def test_rollback_discards_later_state() -> None:
     quarantine = Quarantine()
     worker = worker_on(make_shard(), quarantine=quarantine)
     run(worker, 0, 10, 3)
@@ -125,7 +125,7 @@ def test_going_back_forgets_what_came_after() -> None:
 
 
 @pytest.mark.system
-def test_what_a_younger_shard_is_sent_again_counts_for_nothing() -> None:
+def test_records_resent_to_a_lagging_shard_are_not_counted() -> None:
     worker = worker_on(make_shard())
     run(worker, 0, 10, 6)
     before = worker.state
@@ -137,7 +137,7 @@ def test_what_a_younger_shard_is_sent_again_counts_for_nothing() -> None:
 
 
 @pytest.mark.system
-def test_settings_that_changed_cost_those_metrics_and_no_more() -> None:
+def test_changed_settings_reset_only_the_affected_metrics() -> None:
     worker = worker_on(make_shard())
     run(worker, 0, 10, 6)
     state, spec = worker.state, MetricsSpec(window_s=9, frozen_s=None)
@@ -148,7 +148,7 @@ def test_settings_that_changed_cost_those_metrics_and_no_more() -> None:
 
 
 @pytest.mark.system
-def test_metrics_that_cannot_be_read_begin_afresh_alone() -> None:
+def test_unreadable_metrics_are_reset_without_affecting_other_state() -> None:
     worker = worker_on(make_shard())
     run(worker, 0, 10, 6)
     state = replace(worker.state, metrics={"version": 99})
@@ -171,7 +171,7 @@ def full() -> WorkerState:
     )
 
 
-def test_the_bytes_hold_everything() -> None:
+def test_state_round_trips_through_bytes() -> None:
     assert WorkerState.decode(full().encode()) == full()
 
 
@@ -231,13 +231,13 @@ def fields(**changes: Any) -> dict[str, Any]:
         packed(fields(examples=float("inf"))),
     ],
 )
-def test_what_is_no_state_is_rejected(data: bytes) -> None:
+def test_invalid_state_bytes_are_rejected(data: bytes) -> None:
     with pytest.raises(WorkerStateError):
         WorkerState.decode(data)
 
 
 @given(st.integers(0, 10**6), st.integers(1, 255))
-def test_a_flipped_byte_is_found_or_harmless(at: int, flip: int) -> None:
+def test_flipped_byte_is_detected_or_harmless(at: int, flip: int) -> None:
     """What zlib's checksum lets pass (the version) is told apart by itself; nothing else is raised."""
     data = bytearray(full().encode())
     data[at % len(data)] ^= flip
@@ -245,13 +245,13 @@ def test_a_flipped_byte_is_found_or_harmless(at: int, flip: int) -> None:
         assert WorkerState.decode(bytes(data)) == full()
 
 
-def test_a_state_beyond_all_bounds_is_not_written() -> None:
+def test_oversized_state_is_not_written() -> None:
     huge = replace(full(), metrics={"total": bytes(65 << 20)})
     with pytest.raises(WorkerStateError, match="lower group_capacity"):
         huge.encode()
 
 
-def test_a_thousand_windows_are_small() -> None:
+def test_state_with_a_thousand_windows_stays_small() -> None:
     metrics = ProgressiveMetrics(MetricsSpec(window_s=1, keep_windows=1_000, frozen_s=None))
     half = np.full(4, 0.25, np.float32)
     for second in range(1_200):

@@ -35,7 +35,7 @@ def refused(usability: Usability, *, has_ended: bool, has_learned: bool = True) 
     ("records", "unusable", "is_rejected"),
     [(1_000, 201, True), (1_000, 200, False), (12, 9, False), (40, 10, True), (5, 5, False)],
 )
-def test_the_end_of_a_short_stream_is_judged_by_all_of_it(
+def test_short_stream_is_judged_on_all_its_records_when_it_ends(
     records: int, unusable: int, is_rejected: bool
 ) -> None:
     usability = Usability(0.2)
@@ -44,7 +44,7 @@ def test_the_end_of_a_short_stream_is_judged_by_all_of_it(
     assert refused(usability, has_ended=True) == is_rejected
 
 
-def test_a_stream_of_which_nothing_was_ever_usable_is_rejected_however_short() -> None:
+def test_stream_without_usable_records_is_rejected_at_any_length() -> None:
     usability = Usability(0.2)
     usability.record(2, rejected(2))
     assert refused(usability, has_ended=True, has_learned=False)
@@ -54,7 +54,7 @@ def test_a_stream_of_which_nothing_was_ever_usable_is_rejected_however_short() -
     batches=st.lists(st.tuples(st.integers(1, 9_000), st.floats(0, 1)), max_size=40),
     max_share=st.floats(0, 1),
 )
-def test_a_running_stream_is_rejected_once_the_window_cannot_be_saved(
+def test_running_stream_is_rejected_once_invalid_records_exceed_the_limit(
     batches: list[tuple[int, float]], max_share: float
 ) -> None:
     usability = Usability(max_share)
@@ -71,7 +71,7 @@ def test_a_running_stream_is_rejected_once_the_window_cannot_be_saved(
         assert refused(usability, has_ended=False) == is_rejected
 
 
-def test_a_rejection_names_the_commonest_reason_its_value_and_the_setting() -> None:
+def test_rejection_reports_the_most_common_reason_its_value_and_the_setting() -> None:
     usability = Usability(0.2)
     usability.record(
         600, [*rejected(90), *rejected(9, value="view"), *rejected(50, "NUL byte", None)]

@@ -38,7 +38,7 @@ def test_a_young_model_predicts_the_true_click_rate(kind, keep):
     assert clicks == pytest.approx(shown["true_probability"].to_numpy()[BATCH:].sum(), rel=0.2)
 
 
-def test_no_prediction_of_the_first_batch_depends_on_its_own_or_a_later_label():
+def test_first_batch_predictions_do_not_depend_on_current_or_later_labels():
     layout = FeatureLayout((), (), ())
     model = pipeline_of(build_model("logistic", layout, {}), layout, None)
     dense = {name: np.zeros(spec.shape, np.float32) for name, spec in model.dense_shapes().items()}

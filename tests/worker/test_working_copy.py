@@ -107,7 +107,7 @@ def labelled(batch, labels):
         {"slots": (SlotPolicy(2, learning_rate=0.1),)},
     ],
 )
-def test_several_shards_train_the_model_of_one_shard(shards, far, options):
+def test_multi_shard_training_matches_single_shard_training(shards, far, options):
     single, several = Setup(1, **options), Setup(shards, far=far, **options)
     np.testing.assert_array_equal(several.predictions(), single.predictions())
     assert several.parameters() == single.parameters()
@@ -122,7 +122,7 @@ def test_local_shards_are_trained_without_a_push(model, monkeypatch):
     assert near.digests() == far.digests()
 
 
-def test_training_in_place_publishes_the_blocks_of_a_copy():
+def test_in_place_training_publishes_the_same_blocks_as_a_working_copy():
     published = []
     for far in (False, True):
         setup = Setup(2, far=far, slots=(SlotPolicy(1, ttl_s=30), SlotPolicy(2, ttl_s=50)))
@@ -141,13 +141,13 @@ def test_training_in_place_publishes_the_blocks_of_a_copy():
     assert published[0] == published[1]
 
 
-def test_a_batch_may_have_more_ids_than_one_lookup_takes():
+def test_batch_may_exceed_the_id_limit_of_one_lookup():
     stream = prepared(records(0, 2_500))
     one, two = Setup(1), Setup(2)
     np.testing.assert_array_equal(two.predictions(stream), one.predictions(stream))
 
 
-def test_a_job_without_numeric_features_runs_its_floor_on_local_shards():
+def test_floor_without_numeric_features_matches_on_local_and_remote_shards():
     features = [{"name": "user", "kind": "categorical", "column": "user_id"}]
     job = job_text(features=features, model={"kind": "logistic"}, train={"shards": 2})
     plan, digests = resolve(parse_job(job)), []
@@ -173,7 +173,7 @@ def test_a_full_table_rejects_the_batch():
 
 @pytest.mark.parametrize("far", [False, True])
 @pytest.mark.parametrize("shards", [1, 2])
-def test_a_batch_is_rejected_whole_if_its_ids_and_catalog_items_fit_only_separately(shards, far):
+def test_batch_is_rejected_if_its_ids_and_catalog_items_do_not_fit_together(shards, far):
     setup, fids = Setup(shards, far=far, capacity_rows=200), np.arange(1, 1_000, dtype=np.uint64)
     of_first_shard = fids[bucket_of(fids) < 512][:190]
     state = BatchState({TABLE: StateUpdate.keeping(of_first_shard)})
@@ -185,7 +185,7 @@ def test_a_batch_is_rejected_whole_if_its_ids_and_catalog_items_fit_only_separat
     assert setup.digests() == Setup(shards, capacity_rows=200).digests()
 
 
-def test_shards_at_their_memory_limit_refuse_new_ids():
+def test_shards_at_their_memory_limit_reject_new_ids():
     near, far, free = Setup(2), Setup(2, far=True), Setup(2)
     for shard in near.shards + far.shards:
         shard.budget = MemoryBudget([shard.table(TABLE)], 1_000, evicts=False)
@@ -218,7 +218,7 @@ def test_no_shard_is_trained_in_place_if_one_is_not_the_leader():
 
 
 @pytest.mark.parametrize("fields", [2, 3])
-def test_places_lead_from_unique_ids_to_the_ids_of_examples(fields):
+def test_flat_places_map_unique_ids_back_to_example_ids(fields):
     batch, chosen = STREAM[0].batch, LAYOUT.fields[:fields]
     [lookup] = LookupBuilder(LAYOUT.tables).build(batch).values()
     found = lookup.fids[flat_places(batch, chosen, lookup)]
@@ -232,7 +232,7 @@ def test_the_variance_of_labels_may_exceed_the_limit_of_gradients():
 
 
 @pytest.mark.system
-def test_a_remote_shard_trains_the_model_of_a_local_shard():
+def test_remote_shard_training_matches_local_shard_training():
     near, far = Setup(1, "deepfm"), Setup(1, "deepfm")
     with (
         serve(ConcurrentShard(far.shards[0], 1)) as server,
@@ -265,7 +265,7 @@ def test_shards_decide_on_admission_and_eviction():
 
 
 @pytest.mark.parametrize("far", [False, True])
-def test_a_batch_that_is_not_finite_is_dropped_without_a_trace(far):
+def test_non_finite_batch_is_dropped_without_side_effects(far):
     stream = [STREAM[0], labelled(STREAM[1], np.full(40, np.inf)), *STREAM[2:]]
     one, two = Setup(1), Setup(2, far=far)
     assert two.train(stream)[1].dropped == one.train(stream)[1].dropped is not None
@@ -327,7 +327,7 @@ def test_eight_workers_do_not_overshoot(loss):
     assert np.abs(errors[40:]).mean() < 0.1
 
 
-def test_only_a_store_of_an_earlier_release_trains_several_shards_per_batch():
+def test_only_earlier_release_stores_use_per_batch_training_on_several_shards():
     plan = resolve(parse_job(job_text(train={"shards": 2})))
     assert plan.mode.updates.value == "per example"
     released = TrainedModel(replace(describe(plan.shards), recipe=None))

@@ -44,7 +44,7 @@ def kinds(model):
 
 
 @pytest.mark.parametrize("name", COLUMNS)
-def test_a_column_with_gaps_means_the_same_in_a_table_and_in_its_rows(name):
+def test_column_with_nulls_is_read_the_same_from_tables_and_rows(name):
     kind, column = COLUMNS[name]
     data = CLICKS.assign(item=column.mask(column.index % 20 == 1))
     model = Model(label="y", passes=3).fit(data)
@@ -61,7 +61,7 @@ def test_uuids_are_listed_as_strings():
     assert ids.to_pylist() == sorted(map(str, set(items)))
 
 
-def test_no_records_get_no_predictions():
+def test_empty_input_gives_empty_predictions():
     model = Model(label="y").fit(CLICKS)
     assert model.predict(CLICKS[:0]).shape == model.predict([]).shape == (0,)
 
@@ -83,7 +83,7 @@ def test_the_index_can_hold_the_time_in_any_order():
     assert Model(label="y", time="ts").fit(data).digest() == expected.digest()
 
 
-def test_ids_that_pandas_made_floats_are_reported():
+def test_ids_that_pandas_converted_to_floats_are_reported():
     data = CLICKS.assign(item=ITEM.mask(ITEM == 5))
     with pytest.warns(trilith.DataWarning, match="item: inferred as categorical"):
         assert kinds(Model(label="y").fit(data))["item"] == "categorical"
@@ -91,7 +91,7 @@ def test_ids_that_pandas_made_floats_are_reported():
     assert model.embeddings("item")["id"].to_pylist() == [0, 1, 2, 3, 4]
 
 
-def test_a_timestamp_is_no_feature_by_default():
+def test_timestamp_is_not_a_feature_by_default():
     with pytest.warns(trilith.DataWarning, match="pass time='ts'"):
         model = Model(label="y").fit(CLICKS.assign(ts=TIMES))
     assert list(kinds(model)) == ["user", "item"]
@@ -105,13 +105,13 @@ def test_y_may_be_a_column_of_the_data_or_a_frame():
         Model().fit(CLICKS, "y")
 
 
-def test_a_weight_is_named_like_a_label():
+def test_weight_accepts_a_plain_column_name():
     data = CLICKS.assign(w=1 + ITEM)
     expected = Model(label="y", weight={"column": "w"}).fit(data).digest()
     assert Model(label="y", weight="w").fit(data).digest() == expected
 
 
-def test_a_small_table_with_only_numbers_is_learned():
+def test_model_learns_from_a_small_numeric_table():
     x = np.random.default_rng(0).normal(size=2_000)
     data = pd.DataFrame({"x": x, "y": 100 + 30 * x})
     for kind in ("logistic", "fm"):
@@ -119,7 +119,7 @@ def test_a_small_table_with_only_numbers_is_learned():
         assert np.sqrt(np.mean(errors**2)) < 10  # predicting the mean gives 30
 
 
-def test_a_table_without_features_says_so():
+def test_table_without_features_is_reported():
     with pytest.raises(trilith.SpecError, match="no column to use as a feature"):
         Model(label="y").fit(CLICKS.set_index(["user", "item"]))
 
@@ -134,7 +134,7 @@ def test_the_kind_of_a_computed_column_is_not_guessed():
         Model(label="y", features=["user", "half"], computed=computed).fit(CLICKS)
 
 
-def test_joblib_stores_a_model_that_trains_on(tmp_path):
+def test_model_saved_with_joblib_can_resume_training(tmp_path):
     model = Model(label="y").fit(CLICKS[:300])
     joblib.dump(model, tmp_path / "model")
     loaded = joblib.load(tmp_path / "model", mmap_mode="r")

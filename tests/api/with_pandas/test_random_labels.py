@@ -15,7 +15,7 @@ pytestmark = [pytest.mark.system, pytest.mark.filterwarnings("ignore::trilith.Da
 
 @pytest.mark.parametrize("shuffle", [False, True])
 @pytest.mark.parametrize("order", ORDERS)
-def test_a_weighted_scikit_learn_classifier_has_no_success(order, shuffle):
+def test_weighted_sklearn_classifier_shows_no_skill_on_random_labels(order, shuffle):
     frame = noise(order).to_pandas()
     labels, weights = frame.pop("click"), frame.pop("w")
     classifier = trilith.sklearn.Classifier(shuffle=shuffle).fit(frame, labels, weights)
@@ -23,7 +23,7 @@ def test_a_weighted_scikit_learn_classifier_has_no_success(order, shuffle):
 
 
 @pytest.mark.parametrize("order", ORDERS)
-def test_a_river_classifier_has_no_success(order):
+def test_river_classifier_shows_no_skill_on_random_labels(order):
     classifier = trilith.river.Classifier()
     for record in noise(order).drop_columns("w").to_pylist():
         label = record.pop("click")

@@ -13,7 +13,7 @@ pytestmark = pytest.mark.system
 
 @pytest.mark.filterwarnings("ignore::sklearn.exceptions.InconsistentVersionWarning")
 @pytest.mark.parametrize("name", ESTIMATORS)
-def test_a_released_estimator_opens_resumes_and_can_be_cloned(name, tmp_path):
+def test_estimator_from_an_earlier_release_loads_resumes_and_clones(name, tmp_path):
     said = unpacked("cf08d55", tmp_path)["estimators"][name]
     records = json.loads((tmp_path / "records.json").read_text())
     estimator = unpickled(tmp_path, name)

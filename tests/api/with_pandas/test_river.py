@@ -17,7 +17,7 @@ pytestmark = pytest.mark.system
 
 @pytest.mark.filterwarnings("ignore::trilith.DataWarning")  # the checks give no kinds
 @pytest.mark.parametrize("estimator", [Classifier, Regressor])
-def test_the_checks_of_river_pass(estimator):
+def test_river_estimator_checks_pass(estimator):
     assert not estimator()._unit_test_skips()
     checks.check_estimator(estimator())
 
@@ -43,14 +43,14 @@ def test_a_clone_keeps_the_settings_and_forgets_the_training():
     assert clone.model.digest() == classifier.model.digest()
 
 
-def test_a_feature_that_the_first_record_lacked_is_added():
+def test_feature_missing_from_the_first_record_is_added_later():
     classifier = Classifier()
     classifier.learn_one({0: "a"}, True)
     classifier.learn_one({0: "a", "price": 1.5}, False)
     assert "on 0 (categorical), price (numeric); 2 examples" in repr(classifier.model)
 
 
-def test_the_reported_memory_follows_the_ids_also_in_a_pipeline():
+def test_reported_memory_grows_with_the_ids_also_in_a_pipeline():
     pipeline = compose.Discard("other") | Classifier(dim=16)
     for user in range(2_000):
         pipeline.learn_one({"user": user, "item": 1}, True)

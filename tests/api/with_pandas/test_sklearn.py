@@ -43,7 +43,7 @@ def clicks(rows=3_000):
 
 @pytest.mark.filterwarnings("ignore:x0. treated as numeric")  # one check has only whole floats
 @pytest.mark.parametrize("estimator", [Classifier(), Regressor()], ids=repr)
-def test_the_checks_of_scikit_learn_pass(estimator):
+def test_sklearn_estimator_checks_pass(estimator):
     results = check_estimator(
         estimator, expected_failed_checks=EXPECTED_FAILURES, on_skip=None, on_fail=None
     )
@@ -70,7 +70,7 @@ def test_a_grid_search_over_a_pipeline_finds_the_model_with_interactions():
     assert search.cv_results_["mean_test_score"].min() < 0.6
 
 
-def test_a_classifier_is_the_model_with_the_same_settings():
+def test_classifier_matches_a_model_with_the_same_settings():
     X, y = clicks()
     X["item"] = X["item"].astype("category")
     classifier = Classifier(dim=4, passes=2, shuffle=False, random_state=7).fit(X, y)
@@ -116,7 +116,7 @@ def test_partial_fit_continues_and_keeps_its_classes():
     ("parameters", "examples"),
     [({}, 1_100), ({"passes": 2}, 400), ({"time": "ts", "settings": {"statistics": "auto"}}, 200)],
 )
-def test_only_a_plain_fit_repeats_a_small_data_set(parameters, examples):
+def test_only_plain_fit_makes_several_passes_over_a_small_dataset(parameters, examples):
     X, y = clicks(200)
     if "time" in parameters:
         X["ts"] = 1_700_000_000 + X.index

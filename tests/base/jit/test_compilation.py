@@ -35,7 +35,7 @@ def test_only_the_outermost_kernel_is_announced_and_only_once():
     assert not is_compiling()
 
 
-def test_a_user_is_told_of_the_first_compilation_only():
+def test_only_the_first_compilation_is_reported_to_the_user():
     shown = []
     with on_first_compile(shown.append):
         assert not shown
@@ -44,13 +44,13 @@ def test_a_user_is_told_of_the_first_compilation_only():
     assert len(shown) == 1
 
 
-def test_a_failed_compilation_ends_too():
+def test_failed_compilation_clears_the_compiling_flag():
     with pytest.raises(numba.TypingError):
         numba.njit(lambda x: x.nothing)(1)
     assert not is_compiling()
 
 
-def test_a_compilation_is_no_stall_of_the_worker_or_the_joiner():
+def test_compilation_does_not_count_as_a_worker_or_joiner_stall():
     clock = ManualClock()
     stages, joiner, during = Stages(clock), JoinWatch(clock), []
     joiner.begin(10.0)

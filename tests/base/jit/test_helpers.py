@@ -27,12 +27,12 @@ def test_constants_share_one_compilation_and_other_types_get_their_own(decorator
     assert not caplog.records
 
 
-def test_a_helper_that_needs_a_constant_gets_it():
+def test_inlined_helper_receives_compile_time_constants():
     pick = inlined(lambda pair, place: pair[place])
     assert numba.njit(lambda: pick((1, 2.5), 1))() == 2.5
 
 
-def test_a_mistake_in_a_helper_is_reported():
+def test_error_in_a_helper_is_reported():
     wrong = inlined(lambda x: x.nothing)
     with pytest.raises(numba.TypingError, match="nothing"):
         numba.njit(lambda x: wrong(x))(1)

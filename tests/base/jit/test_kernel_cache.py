@@ -37,7 +37,7 @@ double = kernel(_double)
 
 
 @pytest.mark.system
-def test_kernels_are_cached_in_a_temporary_folder_where_no_other_can_be_written(
+def test_cache_falls_back_to_a_temporary_folder_if_no_other_is_writable(
     tmp_path: Path,
 ) -> None:
     # numba then knows the folder of NUMBA_CACHE_DIR alone, which is not set.
@@ -76,7 +76,7 @@ print(x.sum(), len(calls))
 
 
 @pytest.mark.system
-def test_of_processes_that_want_the_same_kernel_one_compiles_it(tmp_path: Path) -> None:
+def test_only_one_of_several_processes_compiles_a_kernel(tmp_path: Path) -> None:
     started = [
         subprocess.Popen(
             [sys.executable, "-c", _COUNT],
@@ -99,7 +99,7 @@ def test_of_processes_that_want_the_same_kernel_one_compiles_it(tmp_path: Path) 
     assert not list(tmp_path.rglob("*.lock"))
 
 
-def test_a_full_disk_behind_the_cache_costs_the_cache_alone(
+def test_full_disk_only_disables_caching(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     fresh: Any = kernel(_double)
@@ -114,7 +114,7 @@ def test_a_full_disk_behind_the_cache_costs_the_cache_alone(
     assert x.tolist() == [0.0, 2.0, 4.0]
 
 
-def test_kernels_run_uncached_though_numba_has_changed(
+def test_kernels_run_uncached_if_numba_has_changed(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     # As if it kept its cache under another name.
@@ -168,7 +168,7 @@ def test_a_damaged_or_outdated_cache_file_is_replaced(release, tmp_path):
         assert [release(2), release(2)] == [(2, 0), (2, 1)]
 
 
-def test_a_change_to_imported_kernels_of_a_nested_package_outdates_the_cache(tmp_path, monkeypatch):
+def test_change_to_imported_kernels_in_a_subpackage_invalidates_the_cache(tmp_path, monkeypatch):
     monkeypatch.setattr(decorators, "PACKAGE_ROOT", tmp_path)
     (nested := tmp_path / "ps/state/kernels").mkdir(parents=True)
     (tmp_path / "user.py").write_text("from trilith.ps.table.kernels.keep import N")

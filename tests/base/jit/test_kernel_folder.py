@@ -81,12 +81,12 @@ def rewrite(folder: Path, part: str, name: str, value: object) -> None:
     (folder / "kernels.json").write_text(json.dumps(contents))
 
 
-def test_a_kernel_of_the_folder_needs_no_other_cache(folder, caplog) -> None:
+def test_precompiled_kernel_needs_no_other_cache(folder, caplog) -> None:
     assert imported_anew().stats.cache_path is None
     assert not caplog.records
 
 
-def test_everybody_can_read_the_folder(folder) -> None:
+def test_kernel_folder_is_world_readable(folder) -> None:
     assert stat.S_IMODE(folder.stat().st_mode) == 0o755
     assert {stat.S_IMODE(path.stat().st_mode) for path in folder.iterdir()} == {0o644}
 
@@ -104,7 +104,7 @@ SPOILT = {
 
 
 @pytest.mark.parametrize("reported", SPOILT)
-def test_what_cannot_be_used_is_told_once_and_comes_from_elsewhere(
+def test_unusable_kernels_are_reported_once_and_loaded_from_elsewhere(
     folder, caplog, reported
 ) -> None:
     SPOILT[reported](folder)
@@ -115,14 +115,14 @@ def test_what_cannot_be_used_is_told_once_and_comes_from_elsewhere(
     assert f"trilith warm-up JOB.yaml --out {folder}" in record.getMessage()
 
 
-def test_kernels_of_another_version_are_not_run_though_they_lie_there(folder, caplog) -> None:
+def test_kernel_files_of_another_version_are_not_loaded(folder, caplog) -> None:
     """As after one folder was copied over another."""
     rewrite(folder, "target", "cpu", "another")
     imported_anew()
     assert "is missing" in caplog.text
 
 
-def test_a_change_to_any_source_of_kernels_is_another_version(tmp_path, monkeypatch) -> None:
+def test_any_kernel_source_change_changes_the_version(tmp_path, monkeypatch) -> None:
     monkeypatch.setattr(kernel_folder, "PACKAGE_ROOT", tmp_path)
     seen = set()
     for package in ("ps", "model", "serving", "a_new_package"):
@@ -133,21 +133,21 @@ def test_a_change_to_any_source_of_kernels_is_another_version(tmp_path, monkeypa
     assert len(seen) == 8
 
 
-def test_filling_again_keeps_what_fits_and_what_is_not_ours(folder) -> None:
+def test_refilling_keeps_compatible_kernels_and_unrelated_files(folder) -> None:
     (folder / "own.kernel").write_text("somebody's")
     assert len(WritableKernelFolder(folder, native_target()).files()) == 1
     assert not WritableKernelFolder(folder, Target("another")).files()
     assert {path.name for path in folder.iterdir()} == {"kernels.json", "own.kernel"}
 
 
-def test_a_foreign_list_of_kernels_is_not_replaced(tmp_path) -> None:
+def test_unrelated_kernel_list_is_not_overwritten(tmp_path) -> None:
     (tmp_path / "kernels.json").write_text("[]")
     with pytest.raises(KernelFolderError, match="did not write"):
         WritableKernelFolder(tmp_path, native_target())
     assert (tmp_path / "kernels.json").read_text() == "[]"
 
 
-def test_code_for_this_processor_is_never_passed_off_as_portable(tmp_path) -> None:
+def test_native_code_is_never_saved_as_portable(tmp_path) -> None:
     filling = WritableKernelFolder(tmp_path, portable_target())
     kernel_folder.fill(filling)
     imported_anew()
@@ -156,9 +156,7 @@ def test_code_for_this_processor_is_never_passed_off_as_portable(tmp_path) -> No
     assert not filling.files()
 
 
-def test_kernels_run_though_numba_loads_and_caches_in_another_way(
-    folder, monkeypatch, caplog
-) -> None:
+def test_kernels_run_if_numba_changes_its_loading_and_caching(folder, monkeypatch, caplog) -> None:
     monkeypatch.delattr(CompileResult, "_rebuild")
     monkeypatch.setattr(Dispatcher, "enable_caching", lambda _: None)
     imported_anew()

@@ -49,5 +49,5 @@ from trilith.base.rpc.addresses import explain_connection_failure
         ("the replica has no model yet", None),
     ],
 )
-def test_what_grpc_says_of_a_connection_is_cut_to_the_cause(details: str, why: str | None) -> None:
+def test_grpc_connection_error_is_shortened_to_its_cause(details: str, why: str | None) -> None:
     assert explain_connection_failure(details) == why

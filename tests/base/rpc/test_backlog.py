@@ -31,13 +31,13 @@ class Queue:
         return self.waiting
 
 
-def test_the_wait_is_that_of_the_calls_ahead() -> None:
+def test_estimated_wait_is_the_duration_of_the_queued_calls() -> None:
     queue = Queue()
     queue.waiting = 30
     assert queue.backlog.wait_s == pytest.approx(0.15)
 
 
-def test_a_server_that_has_nothing_to_do_does_not_count_as_slow() -> None:
+def test_idle_server_does_not_count_as_slow() -> None:
     queue = Queue()
     queue.waiting = 0
     queue.respond(1)
@@ -46,20 +46,20 @@ def test_a_server_that_has_nothing_to_do_does_not_count_as_slow() -> None:
     assert queue.backlog.wait_s < 0.15
 
 
-def test_a_server_that_stood_still_does_not_count_as_slow() -> None:
+def test_paused_server_does_not_count_as_slow() -> None:
     queue = Queue()
     queue.respond(1, each_s=60.0)
     queue.waiting = 30
     assert queue.backlog.wait_s < 0.5
 
 
-def test_a_server_that_became_slower_is_found_to_be() -> None:
+def test_server_slowdown_is_detected() -> None:
     queue = Queue()
     queue.respond(200, each_s=2.0)
     assert queue.backlog.wait_s == pytest.approx(2.0, rel=0.01)
 
 
-def test_calls_wait_for_half_of_the_shortest_time_left() -> None:
+def test_queue_wait_is_limited_to_half_the_shortest_deadline() -> None:
     queue = Queue()
     queue.backlog.requested(float("inf"))
     assert queue.longest() == 9_999
@@ -68,7 +68,7 @@ def test_calls_wait_for_half_of_the_shortest_time_left() -> None:
     assert queue.longest() == pytest.approx(200, abs=1)
 
 
-def test_a_caller_in_a_hurry_does_not_have_others_rejected() -> None:
+def test_very_short_deadline_does_not_get_other_calls_rejected() -> None:
     queue = Queue()
     queue.backlog.requested(0.001)
     assert queue.longest() == pytest.approx(LEAST_S * 200, abs=1)

@@ -67,19 +67,19 @@ def calls() -> Iterator[Calls]:
     found.threads.shutdown()
 
 
-def test_calls_that_have_proven_brief_need_no_thread(calls: Calls) -> None:
+def test_calls_known_to_be_fast_run_inline(calls: Calls) -> None:
     calls.begin()
     calls.begin(size=MOST_BYTES)
     assert calls.are_here(2) == [True, True]
 
 
 @pytest.mark.parametrize(("method", "size"), [("Explain", 1), ("Predict", MOST_BYTES + 1)])
-def test_a_call_that_may_take_long_has_a_thread(calls: Calls, method: str, size: int) -> None:
+def test_potentially_slow_call_runs_in_a_thread(calls: Calls, method: str, size: int) -> None:
     calls.begin(method, size)
     assert calls.are_here() == [False]
 
 
-def test_after_a_slow_call_they_must_prove_it_again(calls: Calls) -> None:
+def test_calls_must_requalify_for_inline_handling_after_a_slow_call(calls: Calls) -> None:
     calls.begin(work=lambda: calls.clock.advance_s(2 * BRIEF_S))
     assert calls.are_here() == [True]
     calls.prove()
@@ -87,13 +87,13 @@ def test_after_a_slow_call_they_must_prove_it_again(calls: Calls) -> None:
     assert calls.are_here() == [True]
 
 
-def test_a_queue_is_left_to_threads(calls: Calls) -> None:
+def test_long_queue_is_handled_by_threads(calls: Calls) -> None:
     for _ in range(MOST_WAITING + 1):
         calls.begin()
     assert not any(calls.are_here(MOST_WAITING + 1))
 
 
-def test_no_call_is_answered_here_while_a_thread_may_have_its_turn(calls: Calls) -> None:
+def test_no_call_runs_inline_while_a_thread_may_hold_the_permit(calls: Calls) -> None:
     gate = threading.Event()
     calls.begin("Recommend", work=gate.wait)
     calls.begin()
@@ -127,7 +127,7 @@ def test_waiting_for_earlier_calls_does_not_make_a_call_slow(
     assert streak.is_proven == is_proven
 
 
-def test_a_server_answers_in_its_own_thread_and_counts_no_call_for_ever() -> None:
+def test_server_handles_fast_calls_inline_without_leaking_call_slots() -> None:
     def name(_request: bytes, _context: object) -> bytes:
         return threading.current_thread().name.encode()
 

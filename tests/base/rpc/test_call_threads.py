@@ -36,7 +36,7 @@ class Calls:
         assert self.over.wait(DEADLINE_S)
 
 
-def test_no_more_calls_run_at_once_than_there_are_threads() -> None:
+def test_concurrent_calls_are_limited_to_the_thread_count() -> None:
     threads = CallThreads(2, 100, "test")
     calls = Calls(threads)
     done = [threads.submit(calls) for _ in range(5)]
@@ -52,7 +52,7 @@ def test_no_more_calls_run_at_once_than_there_are_threads() -> None:
     threads.shutdown()
 
 
-def test_a_detached_call_counts_no_longer_and_others_begin() -> None:
+def test_detached_call_frees_its_slot_for_other_calls() -> None:
     threads = CallThreads(1, 3, "test")
     calls = Calls(threads)
     done = [threads.submit(calls) for _ in range(5)]
@@ -71,7 +71,7 @@ def test_a_detached_call_counts_no_longer_and_others_begin() -> None:
     threads.shutdown()
 
 
-def test_the_thread_used_last_is_used_next() -> None:
+def test_most_recently_used_thread_is_reused_first() -> None:
     threads = CallThreads(4, 4, "test")
     used = []
     for _ in range(20):
@@ -87,7 +87,7 @@ def test_the_thread_used_last_is_used_next() -> None:
     threads.shutdown()
 
 
-def test_a_call_that_fails_costs_no_thread(caplog: pytest.LogCaptureFixture) -> None:
+def test_failing_call_does_not_leak_a_thread(caplog: pytest.LogCaptureFixture) -> None:
     threads = CallThreads(1, 1, "test")
 
     def fail() -> None:

@@ -56,7 +56,7 @@ class Call:
         self.said.append(None if response is None else response.status)
 
 
-def test_who_watches_is_told_of_changes_and_of_nothing_twice() -> None:
+def test_watchers_are_notified_once_of_each_change() -> None:
     health = Health(["a", "b"])
     call, stranger = Call(health), Call(health, "c")
     call.begin()
@@ -73,7 +73,7 @@ def test_who_watches_is_told_of_changes_and_of_nothing_twice() -> None:
     assert late.said == [NOT_SERVING, None]
 
 
-def test_who_has_hung_up_is_told_nothing_any_more() -> None:
+def test_disconnected_watcher_gets_no_more_updates() -> None:
     health = Health(["a"])
     call, gone = Call(health), Call(health)
     call.begin()
@@ -88,7 +88,7 @@ def test_who_has_hung_up_is_told_nothing_any_more() -> None:
 
 @pytest.mark.system
 @pytest.mark.parametrize("what", ["comes", "is told", "is told of the end"])
-def test_a_message_on_its_way_holds_up_nobody_who_leaves(what: str) -> None:
+def test_in_flight_message_does_not_block_a_disconnecting_watcher(what: str) -> None:
     """gRPC says that a message is out in the thread in which it tells of those who leave."""
     health = Health(["a"])
     slow, other = Call(health, hanging=what == "comes"), Call(health)
@@ -116,7 +116,7 @@ def reported(health: Health) -> Callable[[], None]:
 
 
 @pytest.mark.system
-def test_what_is_said_last_is_true_however_messages_overtake_each_other() -> None:
+def test_last_status_sent_is_current_despite_concurrent_updates() -> None:
     health = Health(["a"])
     call = Call(health, hanging=True)
     coming = threading.Thread(target=call.begin)
@@ -147,7 +147,7 @@ def server() -> Iterator[tuple[Health, str]]:
 
 @pytest.mark.system
 @pytest.mark.timeout(120)
-def test_clients_that_come_and_go_stop_nobody(server: tuple[Health, str]) -> None:
+def test_client_churn_does_not_block_health_watchers(server: tuple[Health, str]) -> None:
     health, target = server
     told_times = [0] * 6
 
@@ -175,7 +175,7 @@ def test_clients_that_come_and_go_stop_nobody(server: tuple[Health, str]) -> Non
 
 
 @pytest.mark.system
-def test_a_service_that_is_not_there_is_not_found(server: tuple[Health, str]) -> None:
+def test_unknown_service_returns_not_found(server: tuple[Health, str]) -> None:
     _, target = server
     with grpc.insecure_channel(target) as channel:
         stub: Any = health_pb2_grpc.HealthStub(channel)

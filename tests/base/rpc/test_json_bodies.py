@@ -22,7 +22,7 @@ def recommend(**members) -> plain.RecommendRequest:
 
 
 @pytest.mark.parametrize("name", plain.RecommendRequest.__struct_fields__)
-def test_a_null_member_is_an_omitted_one(name: str) -> None:
+def test_null_member_is_treated_as_omitted(name: str) -> None:
     assert recommend(**{name: None}) == plain.RecommendRequest()
 
 
@@ -98,7 +98,7 @@ def test_an_undeclared_encoding_is_not_guessed() -> None:
         json_bodies.as_utf8('"Zoë"'.encode("latin-1"), None)
 
 
-def test_objects_are_counted_before_decoding_and_braces_in_strings_are_not(monkeypatch) -> None:
+def test_object_count_before_decoding_ignores_braces_in_strings(monkeypatch) -> None:
     monkeypatch.setattr(json_bodies, "MOST_CONTAINERS", 10)
     monkeypatch.setattr(json_bodies, "_COUNTED_AT_ONCE", 7)
     record = {"text": '{{"[[\\', "more": "{" * 20}

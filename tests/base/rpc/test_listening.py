@@ -13,7 +13,7 @@ pytestmark = pytest.mark.system
 
 
 @pytest.mark.parametrize("host", ["127.0.0.1", "localhost", "0.0.0.0"])  # noqa: S104
-def test_a_held_port_is_rejected_to_others_until_it_is_released(host: str) -> None:
+def test_reserved_port_cannot_be_bound_until_released(host: str) -> None:
     port = free_port()
     held = HeldPort(host, port)
     with pytest.raises(PortUnavailableError, match=f":{port} cannot be listened on: the port is"):
@@ -36,7 +36,7 @@ def test_an_address_of_another_machine_is_rejected() -> None:
         HeldPort("192.0.2.1", 0)
 
 
-def test_a_name_that_nobody_has_is_rejected(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_unresolvable_host_name_is_rejected(monkeypatch: pytest.MonkeyPatch) -> None:
     def look_up(*_: object, **__: object) -> None:
         raise socket.gaierror(socket.EAI_NONAME, "Name or service not known")
 

@@ -43,7 +43,7 @@ class Call:
         self.is_ended = True
 
 
-def test_a_call_whose_answer_is_not_taken_is_ended() -> None:
+def test_call_with_an_unread_response_is_terminated() -> None:
     clock = ManualClock()
     untaken = UnreadResponses(clock)
     calls: list[Any] = [Call(), Call(), Call(left_s=1.0)]
@@ -72,7 +72,7 @@ class Awaited:
 
 @pytest.mark.system
 @pytest.mark.parametrize(("count", "time_s"), [(MANY, BODY_S), (MANY + 1, SHORT_BODY_S)])
-def test_a_request_has_less_time_where_many_are_awaited(count: int, time_s: float) -> None:
+def test_request_timeout_shrinks_when_many_requests_are_pending(count: int, time_s: float) -> None:
     clock = ManualClock()
     threads = CallThreads(count, 2 * count, "test")
     unfinished = UnfinishedCalls(clock, threads)

@@ -32,7 +32,7 @@ def reject(windows: StreamLimits, calls: int, taken: dict[str, int], peer: str =
             windows.narrow(Call(peer, taken), peer)
 
 
-def test_rejected_calls_take_places_until_the_server_has_caught_up() -> None:
+def test_rejected_calls_reduce_the_stream_limit_until_the_server_catches_up() -> None:
     windows, taken = StreamLimits(STREAMS, ManualClock()), dict[str, int]()
     reject(windows, 30, taken)
     assert taken == {"a": 30}
@@ -41,13 +41,13 @@ def test_rejected_calls_take_places_until_the_server_has_caught_up() -> None:
     assert taken == {"a": 28}
 
 
-def test_a_connection_always_has_some_streams() -> None:
+def test_stream_limit_never_drops_to_zero() -> None:
     windows, taken = StreamLimits(STREAMS, ManualClock()), dict[str, int]()
     reject(windows, 1_000, taken)
     assert taken == {"a": STREAMS - LEAST}
 
 
-def test_few_calls_are_kept_of_all_connections_together(monkeypatch: Any) -> None:
+def test_withheld_streams_are_capped_across_all_connections(monkeypatch: Any) -> None:
     monkeypatch.setattr(stream_window, "MOST_KEPT", 50)
     windows, taken = StreamLimits(STREAMS, ManualClock()), dict[str, int]()
     for peer in ("a", "b"):
@@ -61,7 +61,7 @@ def test_few_calls_are_kept_of_all_connections_together(monkeypatch: Any) -> Non
     assert not windows.are_narrow
 
 
-def test_rejections_that_kept_nothing_are_forgiven_once_nothing_waits(monkeypatch: Any) -> None:
+def test_rejections_beyond_the_cap_are_cleared_once_the_queue_is_empty(monkeypatch: Any) -> None:
     monkeypatch.setattr(stream_window, "MOST_KEPT", STREAMS)
     windows, taken = StreamLimits(STREAMS, ManualClock()), dict[str, int]()
     reject(windows, 2 * STREAMS, taken)
@@ -70,7 +70,7 @@ def test_rejections_that_kept_nothing_are_forgiven_once_nothing_waits(monkeypatc
     assert windows.may_narrow
 
 
-def test_what_is_kept_of_connections_that_are_gone_is_let_go(monkeypatch: Any) -> None:
+def test_withheld_streams_of_closed_connections_are_released(monkeypatch: Any) -> None:
     monkeypatch.setattr(stream_window, "MOST_KEPT", 50)
     clock, taken = ManualClock(), dict[str, int]()
     windows = StreamLimits(STREAMS, clock)
@@ -85,7 +85,7 @@ def test_what_is_kept_of_connections_that_are_gone_is_let_go(monkeypatch: Any) -
     assert windows.may_narrow
 
 
-def test_calls_of_unknown_connections_are_kept_until_nothing_waits() -> None:
+def test_calls_of_unknown_connections_are_held_until_the_queue_is_empty() -> None:
     clock, taken = ManualClock(), dict[str, int]()
     windows = StreamLimits(STREAMS, clock)
     reject(windows, 10, taken, peer="")
@@ -97,7 +97,7 @@ def test_calls_of_unknown_connections_are_kept_until_nothing_waits() -> None:
 
 
 @pytest.mark.system
-def test_no_more_streams_come_while_callers_go_before_they_are_taken_in() -> None:
+def test_stream_limit_does_not_grow_while_callers_give_up_before_admission() -> None:
     clock, taken = ManualClock(), dict[str, int]()
     threads = CallThreads(1, 1, "calls")
     intake = Intake("", clock, threads, turns=1, max_streams=STREAMS, max_bytes=1)

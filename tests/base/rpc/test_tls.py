@@ -51,7 +51,7 @@ def answers(address: str, tls: Tls | None) -> bool:
         return True
 
 
-def test_clients_trust_their_authority_and_servers_theirs(tmp_path: Path) -> None:
+def test_clients_and_servers_each_trust_their_configured_ca(tmp_path: Path) -> None:
     ours, others = Authority(tmp_path, "ours"), Authority(tmp_path, "others")
     server, client, stranger = ours.sign("server"), ours.sign("client"), others.sign("stranger")
     with serving(Tls(*server)) as address:
@@ -64,7 +64,7 @@ def test_clients_trust_their_authority_and_servers_theirs(tmp_path: Path) -> Non
         assert not answers(address, Tls(ca=ours.cert))
 
 
-def test_certificates_that_were_replaced_are_used_once_they_belong_together(tmp_path: Path) -> None:
+def test_rotated_certificate_and_key_are_used_once_they_match(tmp_path: Path) -> None:
     old, new = Authority(tmp_path, "old"), Authority(tmp_path, "new")
     cert, key = old.sign("server")
     with serving(Tls(cert, key)) as address:
@@ -78,7 +78,7 @@ def test_certificates_that_were_replaced_are_used_once_they_belong_together(tmp_
         assert answers(address, Tls(ca=new.cert))
 
 
-def test_a_job_reaches_its_own_servers_whatever_their_name(tmp_path: Path) -> None:
+def test_job_reaches_its_own_servers_regardless_of_host_name(tmp_path: Path) -> None:
     server = Authority(tmp_path).sign("server", host="*.ranker.example")
     for tls in (Tls(*server), Tls(*server, ca=server[0])):
         with serving(tls) as address:
@@ -86,7 +86,7 @@ def test_a_job_reaches_its_own_servers_whatever_their_name(tmp_path: Path) -> No
     assert to_own_server(None) is None
 
 
-def test_processes_of_one_job_trust_each_other_and_nobody_else(tmp_path: Path) -> None:
+def test_processes_of_a_job_trust_only_each_other(tmp_path: Path) -> None:
     ours, others = (make_shared(SystemClock().now_us()) for _ in range(2))
     with serving(ours) as address:
         assert answers(address, ours)
@@ -94,7 +94,7 @@ def test_processes_of_one_job_trust_each_other_and_nobody_else(tmp_path: Path) -
         assert not answers(address, Tls(ca=ours.ca, server_name=ours.server_name))
 
 
-def test_half_a_certificate_and_absent_files_are_errors(tmp_path: Path) -> None:
+def test_incomplete_certificate_pair_and_missing_files_are_errors(tmp_path: Path) -> None:
     with pytest.raises(SpecError, match="provide both"):
         Tls(cert=tmp_path / "cert.pem")
     with pytest.raises(SpecError, match="provide both"):

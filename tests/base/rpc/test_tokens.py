@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 ONE, TWO = "the-first-token", "the-second-token"
 
 
-def test_only_who_says_a_token_is_let_in(tmp_path: Path) -> None:
+def test_only_callers_with_a_valid_token_are_admitted(tmp_path: Path) -> None:
     file = tmp_path / "tokens"
     file.write_text(f"{TWO}\n\n", encoding="utf-8")
     tokens = Tokens([TokenSource(ONE), TokenSource(file=file)], ManualClock())
@@ -30,7 +30,7 @@ def test_only_who_says_a_token_is_let_in(tmp_path: Path) -> None:
         assert rejection.retry_after_s is None
 
 
-def test_a_token_makes_so_many_calls_a_second_and_others_are_not_slowed() -> None:
+def test_each_token_is_rate_limited_independently() -> None:
     clock = ManualClock()
     tokens = Tokens([TokenSource(ONE, calls_per_s=10.0), TokenSource(TWO)], clock)
     made = 0
@@ -45,7 +45,7 @@ def test_a_token_makes_so_many_calls_a_second_and_others_are_not_slowed() -> Non
     assert tokens.rejection(ONE.encode()) is None
 
 
-def test_a_slow_pace_lets_the_first_call_in() -> None:
+def test_low_rate_limit_admits_the_first_call() -> None:
     clock = ManualClock()
     tokens = Tokens([TokenSource(ONE, calls_per_s=0.1)], clock)
     assert tokens.rejection(ONE.encode()) is None
@@ -54,7 +54,7 @@ def test_a_slow_pace_lets_the_first_call_in() -> None:
     assert tokens.rejection(ONE.encode()) is None
 
 
-def test_a_file_that_was_replaced_is_read_again(tmp_path: Path) -> None:
+def test_replaced_token_file_is_reloaded(tmp_path: Path) -> None:
     clock, file = ManualClock(), tmp_path / "tokens"
     file.write_text(ONE, encoding="utf-8")
     tokens, own = Tokens([TokenSource(file=file)], clock), ClientToken(file)
@@ -80,7 +80,7 @@ def test_a_file_that_was_replaced_is_read_again(tmp_path: Path) -> None:
     assert tokens.rejection(TWO.encode()) is None
 
 
-def test_what_cannot_be_a_token_is_rejected_without_showing_it(tmp_path: Path) -> None:
+def test_invalid_token_is_rejected_without_being_printed(tmp_path: Path) -> None:
     file = tmp_path / "tokens"
     for text in ("geheim", "geheim geheim", "gehéim-gehéim", ""):
         with pytest.raises(SpecError, match="8 or more printable ASCII") as rejected:
@@ -92,7 +92,7 @@ def test_what_cannot_be_a_token_is_rejected_without_showing_it(tmp_path: Path) -
     assert ONE not in repr(TokenSource(ONE))
 
 
-def test_own_processes_say_a_token_of_any_number_of_calls(tmp_path: Path) -> None:
+def test_internal_processes_use_a_token_without_a_rate_limit(tmp_path: Path) -> None:
     assert first_of([]) is None
     assert first_of([TokenSource(ONE, calls_per_s=1.0), TokenSource(file=tmp_path)]) == tmp_path
 
@@ -102,7 +102,7 @@ def test_own_processes_say_a_token_of_any_number_of_calls(tmp_path: Path) -> Non
     ["Bearer {}", "bearer {}", "BEARER  {} ", "{}"],
     ids=["usual", "lower", "blanks", "bare"],
 )
-def test_a_token_may_be_said_as_http_allows(said: str) -> None:
+def test_bearer_token_is_parsed_in_every_form_that_http_allows(said: str) -> None:
     assert bearer_token((("x", "y"), ("authorization", said.format(ONE)))) == ONE.encode()
     assert bearer_token((("authorization", f"Basic {ONE}"),)) != ONE.encode()
     assert bearer_token((("authorization", "Bearer "),)) == b""

@@ -35,13 +35,13 @@ REQUEST = packed_request({"user": 1, "country": "SE"}, {"item": [1, 2], "price":
         (b"\x0f", "model: invalid wire type 7"),
     ],
 )
-def test_the_first_wrong_field_is_named(data: bytes, said: str) -> None:
+def test_first_invalid_field_is_reported(data: bytes, said: str) -> None:
     with pytest.raises(DecodeError):
         pb.PredictRequest.FromString(data)
     assert (broken_field(data, KIND) or "").startswith(said)
 
 
-def test_no_field_of_a_message_that_can_be_decoded_is_blamed() -> None:
+def test_decodable_message_has_no_invalid_field() -> None:
     seed = seed_of()
     print(f"seed {seed}")
     rng = random.Random(seed)  # noqa: S311
@@ -60,6 +60,6 @@ def test_no_field_of_a_message_that_can_be_decoded_is_blamed() -> None:
     assert named > 0.98 * rejected
 
 
-def test_a_long_request_is_read_up_to_a_bound() -> None:
+def test_long_request_is_scanned_only_up_to_a_limit() -> None:
     assert broken_field(b"\x0a\x00" * 500 + b"\xff", KIND) is None
     assert broken_field(b"\x0a\x00" * 499 + b"\xff", KIND) is not None

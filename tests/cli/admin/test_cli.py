@@ -43,13 +43,13 @@ COMMANDS = [
 
 
 @pytest.mark.parametrize("command", COMMANDS, ids=" ".join)
-def test_every_command_says_how_to_name_a_target(command: list[str]) -> None:
+def test_every_command_explains_how_to_specify_a_target(command: list[str]) -> None:
     result = run(*command, "--help")
     assert result.exit_code == 0
     assert "TRILITH_TARGET" in result.output
 
 
-def test_help_says_what_exit_codes_mean() -> None:
+def test_help_explains_exit_codes() -> None:
     result = run("--help")
     assert result.exit_code == 0
     assert "Exit codes: 0 success" in result.output
@@ -68,7 +68,7 @@ def test_help_says_what_exit_codes_mean() -> None:
     ],
     ids=lambda value: type(value).__name__,
 )
-def test_an_error_of_the_job_is_exit_code_1(
+def test_job_error_exits_with_code_1(
     server: AdminServer, job: RecordingJob, error: Exception
 ) -> None:
     job.fails = error
@@ -81,7 +81,7 @@ def test_an_error_of_the_job_is_exit_code_1(
         assert (found["error"], found["message"]) == (type(error).__name__, str(error))
 
 
-def test_no_target_is_exit_code_2(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_missing_target_exits_with_code_2(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delenv("TRILITH_TARGET", raising=False)
     result = run("status")
     assert result.exit_code == 2
@@ -89,7 +89,7 @@ def test_no_target_is_exit_code_2(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.system
-def test_no_server_is_exit_code_3(server: AdminServer) -> None:
+def test_unreachable_server_exits_with_code_3(server: AdminServer) -> None:
     server.stop()
     result = run("status", "-t", server.address, "--timeout", 5, "--json")
     assert result.exit_code == 3
@@ -115,7 +115,7 @@ def test_the_token_comes_from_a_variable_or_a_file(job: RecordingJob, tmp_path: 
 
 
 @pytest.mark.system
-def test_tls_with_a_given_authority(job: RecordingJob, tmp_path: Path) -> None:
+def test_tls_works_with_a_custom_ca(job: RecordingJob, tmp_path: Path) -> None:
     cert, key = make_certificate(tmp_path)
     settings = AdminSection(tls=Tls(cert, key), tokens=(TokenSource(TOKEN),))
     with AdminServer(job, settings) as server:
@@ -131,5 +131,5 @@ def test_tls_with_a_given_authority(job: RecordingJob, tmp_path: Path) -> None:
     [["status"], ["status", "--json"], ["tables"], ["snapshot", "list"], ["--help"]],
     ids=" ".join,
 )
-def test_it_imports_nothing_heavy(server: AdminServer, arguments: list[str]) -> None:
+def test_admin_cli_imports_no_heavy_modules(server: AdminServer, arguments: list[str]) -> None:
     assert heavy_imports(*arguments, TRILITH_TARGET=server.address) == []

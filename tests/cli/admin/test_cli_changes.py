@@ -90,7 +90,7 @@ class TestConfirmedChanges:
         assert {key: found[key] for key in keys} == keys
         assert job.calls == [dry, dry]
 
-    def test_without_a_terminal_is_exit_code_4(
+    def test_unconfirmed_change_without_a_terminal_exits_with_code_4(
         self, server: AdminServer, job: RecordingJob, change: Any
     ) -> None:
         result = run(*change[0], "--json", "-t", server.address)
@@ -100,7 +100,9 @@ class TestConfirmedChanges:
         assert job.calls == []
 
     @pytest.mark.usefixtures("attended")
-    def test_no_is_exit_code_4(self, server: AdminServer, job: RecordingJob, change: Any) -> None:
+    def test_declining_the_prompt_exits_with_code_4(
+        self, server: AdminServer, job: RecordingJob, change: Any
+    ) -> None:
         command, dry, _, words, _ = change
         for says in ("n\n", "\n", ""):
             result = run(*command, "-t", server.address, says=says)
@@ -110,14 +112,16 @@ class TestConfirmedChanges:
         assert job.calls == [dry] * 3
 
     @pytest.mark.usefixtures("attended")
-    def test_yes_does_it(self, server: AdminServer, job: RecordingJob, change: Any) -> None:
+    def test_confirming_the_prompt_applies_the_change(
+        self, server: AdminServer, job: RecordingJob, change: Any
+    ) -> None:
         command, dry, real, words, _ = change
         result = run(*command, "-t", server.address, says="y\n")
         assert result.exit_code == 0, result.output
         assert words in result.stdout
         assert job.calls == [dry, real]
 
-    def test_the_option_yes_does_it_unasked(
+    def test_yes_option_applies_the_change_without_a_prompt(
         self, server: AdminServer, job: RecordingJob, change: Any
     ) -> None:
         command, _, real, _, keys = change
@@ -130,7 +134,7 @@ class TestConfirmedChanges:
 
 
 @pytest.mark.parametrize("command", [["rollback", "--skip", "clicks/0:7000-9000"], ["restore"]])
-def test_a_job_goes_back_to_a_snapshot_by_its_name(
+def test_rollback_accepts_a_snapshot_name(
     server: AdminServer, job: RecordingJob, command: list[str]
 ) -> None:
     result = run(*command, "v1", "--yes", "-t", server.address)
@@ -141,7 +145,7 @@ def test_a_job_goes_back_to_a_snapshot_by_its_name(
     assert "there is no snapshot 'v2'; give a model version, or one of: v1" in result.stderr
 
 
-def test_skips_are_sorted_and_joined(server: AdminServer, job: RecordingJob) -> None:
+def test_skip_ranges_are_sorted_and_merged(server: AdminServer, job: RecordingJob) -> None:
     skips = ["a:b-c:5-9", "x:7-9", "x:1-3", "x:2-5", "x:5-6"]
     result = run(
         "rollback", 5, *(part for skip in skips for part in ("--skip", skip)),
@@ -153,14 +157,16 @@ def test_skips_are_sorted_and_joined(server: AdminServer, job: RecordingJob) -> 
 
 
 @pytest.mark.parametrize("skip", ["x", "x:1", "x:1-", ":1-2", "x:5-5", "x:9-5", "x:-1-5"])
-def test_a_wrong_skip_is_exit_code_2(server: AdminServer, job: RecordingJob, skip: str) -> None:
+def test_invalid_skip_range_exits_with_code_2(
+    server: AdminServer, job: RecordingJob, skip: str
+) -> None:
     result = run("rollback", 5, "--skip", skip, "--yes", "-t", server.address)
     assert result.exit_code == 2
     assert f"--skip {skip!r}" in result.stderr
     assert job.calls == []
 
 
-def test_event_times_are_skipped_in_utc(server: AdminServer, job: RecordingJob) -> None:
+def test_skipped_event_times_are_interpreted_as_utc(server: AdminServer, job: RecordingJob) -> None:
     times = "1970-01-02/1970-01-02T02:00+01:00"
     result = run("rollback", 5, "--skip-time", times, "--yes", "-t", server.address)
     assert "skipped: event times 1970-01-02 00:00:00 to 1970-01-02 01:00:00 UTC" in result.stdout
@@ -170,7 +176,7 @@ def test_event_times_are_skipped_in_utc(server: AdminServer, job: RecordingJob) 
         assert (result.exit_code, f"--skip-time {wrong!r}" in result.stderr) == (2, True)
 
 
-def test_further_partitions_are_shown_under_the_name_of_their_log() -> None:
+def test_additional_partitions_are_shown_under_their_log_name() -> None:
     one, two, first = (f"{name}@0123456789ab" for name in ("1", "2", "examples"))
     positions = {one: 5, two: 6, first: 4}
     assert screen.positions(positions) == "examples at 4, examples/1 at 5, examples/2 at 6"
@@ -178,7 +184,7 @@ def test_further_partitions_are_shown_under_the_name_of_their_log() -> None:
     assert screen.positions({"clicks/0": 1, "clicks/1": 2}) == "clicks/0 at 1, clicks/1 at 2"
 
 
-def test_a_rollback_needs_a_skip(server: AdminServer) -> None:
+def test_rollback_requires_a_skip_range(server: AdminServer) -> None:
     assert run("rollback", 1100, "--yes", "-t", server.address).exit_code == 2
 
 

@@ -59,7 +59,7 @@ def frozen() -> Iterator[str]:
 @pytest.mark.parametrize(
     "command", [["list"], ["verify"], ["status"], ["prune", "--dry-run"], ["diff", "1", "2"]]
 )
-def test_a_store_that_does_not_answer_ends_the_command_at_its_timeout(
+def test_command_times_out_on_an_unresponsive_store(
     frozen: str, monkeypatch: pytest.MonkeyPatch, command: list[str]
 ) -> None:
     monkeypatch.setattr(progress_module, "_QUIET_S", 0.05)
@@ -84,7 +84,7 @@ def test_nested_progress_sets_the_text_of_the_outer_one(
         assert other is not outer
 
 
-def test_a_memory_store_of_another_process_is_no_empty_store() -> None:
+def test_memory_store_of_another_process_is_not_reported_as_empty() -> None:
     for command in ("status", "list"):
         result = run(command, "-t", "memory://nobody-knows")
         assert "this process's in-memory store is empty" in result.stderr
@@ -92,7 +92,7 @@ def test_a_memory_store_of_another_process_is_no_empty_store() -> None:
         assert "HOST:PORT of a running job" in result.stderr
 
 
-def test_a_job_with_tls_is_hinted_at(job: RecordingJob, tmp_path: Path) -> None:
+def test_error_hints_that_the_job_uses_tls(job: RecordingJob, tmp_path: Path) -> None:
     cert, key = make_certificate(tmp_path)
     token = tmp_path / "token"
     token.write_text(TOKEN, encoding="utf-8")
@@ -108,7 +108,9 @@ def test_a_job_with_tls_is_hinted_at(job: RecordingJob, tmp_path: Path) -> None:
     assert "TLS" not in stopped.stderr
 
 
-def test_only_a_change_goes_on_after_its_timeout(server: AdminServer, job: RecordingJob) -> None:
+def test_only_mutating_commands_continue_in_the_job_after_a_timeout(
+    server: AdminServer, job: RecordingJob
+) -> None:
     job.gate = threading.Event()
     try:
         for command, goes_on in (

@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 pytestmark = pytest.mark.system
 
 
-def test_the_job_that_holds_the_lease_is_asked(
+def test_command_is_sent_to_the_lease_holder(
     server: AdminServer, job: RecordingJob, tmp_path: Path
 ) -> None:
     writer = SmallJob(tmp_path, admin=server.address)
@@ -42,7 +42,7 @@ def test_the_job_that_holds_the_lease_is_asked(
     assert len(job.calls) == 4
 
 
-def test_a_job_that_cannot_be_reached_is_exit_code_3(server: AdminServer, tmp_path: Path) -> None:
+def test_unreachable_job_exits_with_code_3(server: AdminServer, tmp_path: Path) -> None:
     writer = SmallJob(tmp_path, admin=server.address)
     server.stop()
     result = run("status", "-t", tmp_path, "--timeout", 5)
@@ -51,7 +51,7 @@ def test_a_job_that_cannot_be_reached_is_exit_code_3(server: AdminServer, tmp_pa
     writer.close()
 
 
-def test_a_job_without_an_admin_service_is_named(tmp_path: Path) -> None:
+def test_job_without_an_admin_service_is_reported(tmp_path: Path) -> None:
     writer = SmallJob(tmp_path)
     result = run("pause", "training", "-t", tmp_path, "--json")
     assert result.exit_code == 3
@@ -87,7 +87,7 @@ def test_an_admin_service_on_the_loopback_of_another_machine_is_not_called(
     ],
     ids=" ".join,
 )
-def test_a_command_that_needs_a_running_job_says_so(tmp_path: Path, command: list[str]) -> None:
+def test_command_reports_that_it_needs_a_running_job(tmp_path: Path, command: list[str]) -> None:
     make_store(tmp_path, epochs=1)
     before = sorted(tmp_path.rglob("*"))
     result = run(*command, "-t", tmp_path)
@@ -98,7 +98,7 @@ def test_a_command_that_needs_a_running_job_says_so(tmp_path: Path, command: lis
     assert sorted(tmp_path.rglob("*")) == before
 
 
-def test_the_next_coordinator_is_waited_for(
+def test_command_waits_for_the_next_coordinator(
     server: AdminServer, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     SmallJob(tmp_path, admin=rejecting(), dead=True, on_cluster=True)
@@ -122,7 +122,7 @@ def test_the_next_coordinator_is_waited_for(
     assert last is None
 
 
-def test_a_coordinator_that_nobody_replaces_is_waited_for_no_longer_than_asked(
+def test_wait_for_a_replacement_coordinator_respects_the_timeout(
     tmp_path: Path,
 ) -> None:
     SmallJob(tmp_path, admin=rejecting(), dead=True, on_cluster=True)
@@ -134,7 +134,7 @@ def test_a_coordinator_that_nobody_replaces_is_waited_for_no_longer_than_asked(
     )
 
 
-def test_where_nobody_takes_over_nobody_is_waited_for(tmp_path: Path) -> None:
+def test_command_does_not_wait_if_no_successor_is_expected(tmp_path: Path) -> None:
     """A job of one process that died, one of a cluster that ended in order, and one that has been dead for long."""
     store = OfflineStore.at(str(tmp_path))
     assert store.succession() is None
@@ -150,7 +150,7 @@ def test_where_nobody_takes_over_nobody_is_waited_for(tmp_path: Path) -> None:
     assert replace(store, clock=later).succession() is None
 
 
-def test_a_folder_that_is_not_a_store_is_named(tmp_path: Path) -> None:
+def test_folder_that_is_not_a_store_is_reported(tmp_path: Path) -> None:
     result = run("status", "-t", tmp_path / "clicsk")
     assert result.exit_code == 3
     assert "which is not a store: nothing was ever written there" in result.stderr

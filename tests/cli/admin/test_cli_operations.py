@@ -75,7 +75,7 @@ def interrupted(job: RecordingJob) -> Iterator[None]:
 RESHARD = ("reshard", "--shards", 3, "--yes", "-t")
 
 
-def test_without_a_terminal_ctrl_c_leaves_an_operation_going(
+def test_ctrl_c_without_a_terminal_leaves_the_operation_running(
     waiting: tuple[WaitingJob, AdminServer],
 ) -> None:
     job, server = waiting
@@ -88,7 +88,7 @@ def test_without_a_terminal_ctrl_c_leaves_an_operation_going(
 
 
 @pytest.mark.parametrize("says", ["y\n", "n\n"])
-def test_in_a_terminal_ctrl_c_asks_whether_to_cancel_it(
+def test_ctrl_c_in_a_terminal_prompts_to_cancel_the_operation(
     waiting: tuple[WaitingJob, AdminServer], monkeypatch: pytest.MonkeyPatch, says: str
 ) -> None:
     monkeypatch.setattr("trilith.cli.admin.long_operations.is_interactive", lambda: True)
@@ -102,7 +102,7 @@ def test_in_a_terminal_ctrl_c_asks_whether_to_cancel_it(
     assert result.exit_code == (1 if is_cancelled else 130)
 
 
-def test_it_says_what_the_operation_waits_for(
+def test_progress_shows_why_the_operation_is_waiting(
     server: AdminServer, job: RecordingJob, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     job.state = replace(STATUS, operations=(OPERATION,))
@@ -119,7 +119,7 @@ def test_it_says_what_the_operation_waits_for(
     assert reported[0] == f"resharding to 3 shards: waiting for {OPERATION.waits_for}"
 
 
-def test_it_says_that_the_job_does_not_answer(
+def test_progress_reports_an_unresponsive_job(
     server: AdminServer, job: RecordingJob, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     reported: list[str] = []
@@ -143,7 +143,7 @@ def test_it_says_that_the_job_does_not_answer(
 
 
 @pytest.mark.parametrize("name", ["prune", "expire"])
-def test_whatever_waits_says_how_to_cancel_it(
+def test_every_waiting_command_explains_how_to_cancel(
     server: AdminServer, job: RecordingJob, name: str
 ) -> None:
     job.gate = threading.Event()
@@ -156,7 +156,7 @@ def test_whatever_waits_says_how_to_cancel_it(
     assert f"run ps-admin cancel {name}" in result.stderr
 
 
-def test_cancel(server: AdminServer, job: RecordingJob) -> None:
+def test_cancel_command(server: AdminServer, job: RecordingJob) -> None:
     result = run("cancel", "-t", server.address)
     assert result.exit_code == 0, result.output
     assert result.stdout == "reshard to 3 is cancelled; nothing was changed\n"
@@ -168,7 +168,7 @@ def test_cancel(server: AdminServer, job: RecordingJob) -> None:
     assert (result.exit_code, "changes the job already" in result.stderr) == (1, True)
 
 
-def test_expire_can_be_tried_first(
+def test_expire_supports_a_dry_run(
     server: AdminServer, job: RecordingJob, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     result = run("expire", "--dry-run", "-t", server.address)

@@ -42,9 +42,7 @@ def test_the_metrics_of_status_fit_a_small_terminal(
     assert max(len(line) for line in result.output.splitlines() if "0.1234" in line) <= 80
 
 
-def test_many_partitions_are_shown_by_what_they_come_to(
-    server: AdminServer, job: RecordingJob
-) -> None:
+def test_many_partitions_are_summarized_as_a_total(server: AdminServer, job: RecordingJob) -> None:
     shown = run("list", "-t", server.address).output
     assert "clicks/0 at 3,000" in shown
     assert screen.positions({"a.csv@0123456789ab+12": 1_000}) == "a.csv at 1,000"
@@ -66,14 +64,14 @@ def test_a_duration_is_read_as_in_a_job_file(text: str) -> None:
 
 
 @pytest.mark.parametrize("text", ["", "GiB", "-1", "20 giB", "20iB", "1e9", "20GiBs", "٣"])
-def test_a_wrong_size_is_exit_code_2(server: AdminServer, text: str) -> None:
+def test_invalid_size_exits_with_code_2(server: AdminServer, text: str) -> None:
     with pytest.raises(typer.BadParameter):
         size_of(text)
     assert run("prune", f"--keep-bytes={text}", "-t", server.address).exit_code == 2
 
 
 @pytest.mark.parametrize("text", ["", "h", "-1", "1y", "h1", "1h2", "1,5h", "٣s"])
-def test_a_wrong_duration_is_exit_code_2(server: AdminServer, text: str) -> None:
+def test_invalid_duration_exits_with_code_2(server: AdminServer, text: str) -> None:
     with pytest.raises(typer.BadParameter):
         seconds_of(text)
     assert run("prune", f"--keep-age={text}", "-t", server.address).exit_code == 2

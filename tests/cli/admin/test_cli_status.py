@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 pytestmark = pytest.mark.system
 
 
-def test_status_for_people(server: AdminServer) -> None:
+def test_status_prints_human_readable_output(server: AdminServer) -> None:
     result = run("status", "-t", server.address)
     assert result.exit_code == 0, result.output
     for part in (
@@ -51,7 +51,7 @@ def test_status_for_people(server: AdminServer) -> None:
         assert part in result.output
 
 
-def test_status_names_what_is_paused_once(server: AdminServer, job: RecordingJob) -> None:
+def test_status_lists_each_paused_activity_once(server: AdminServer, job: RecordingJob) -> None:
     job.state = replace(STATUS, state="paused", paused=("training",))
     assert "clicks  paused (training)  model" in run("status", "-t", server.address).output
 
@@ -102,7 +102,7 @@ def test_top_repaints_until_q_is_pressed(server: AdminServer, job: RecordingJob)
     assert "training" in painted.decode(errors="replace")
 
 
-def test_tables(server: AdminServer) -> None:
+def test_tables_command_describes_tables_as_text_and_json(server: AdminServer) -> None:
     result = run("tables", "-t", server.address)
     assert result.exit_code == 0, result.output
     assert "16 weights + 16 floats of state, 192 bytes per row; adagrad" in result.output
@@ -129,14 +129,14 @@ def test_inspect_fid(server: AdminServer, job: RecordingJob, text: str) -> None:
 
 
 @pytest.mark.parametrize("text", ["", "x", ":1", "65536:1", str(1 << 64), "9" * 5_000, "-1", "٣:٤"])
-def test_a_wrong_fid_is_exit_code_2(server: AdminServer, text: str) -> None:
+def test_invalid_fid_exits_with_code_2(server: AdminServer, text: str) -> None:
     result = run("inspect", "fid", "-t", server.address, "--", text)
     assert result.exit_code == 2
     assert "is not a feature ID (fid): give a 64-bit integer, or SLOT:VALUE" in result.stderr
 
 
 @pytest.mark.parametrize("value", ["0", "-1", "012", "Drama", "é:1", "", str(1 << 48), "9" * 5_000])
-def test_a_value_has_the_fid_that_training_gives_it(value: str) -> None:
+def test_value_maps_to_the_same_fid_as_in_training(value: str) -> None:
     assert fid_of(f"3:{value}") == fid(3, value)
 
 
@@ -154,7 +154,7 @@ def test_inspect_slot(server: AdminServer, job: RecordingJob) -> None:
     assert run("inspect", "slot", 65_536, "-t", server.address).exit_code == 2
 
 
-def test_snapshot_list_and_its_shorter_name(server: AdminServer) -> None:
+def test_snapshot_list_and_its_alias(server: AdminServer) -> None:
     for command in (["snapshot", "list"], ["list"]):
         result = run(*command, "-t", server.address)
         assert result.exit_code == 0, result.output

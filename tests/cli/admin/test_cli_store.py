@@ -55,7 +55,7 @@ def store(tmp_path_factory: pytest.TempPathFactory) -> Path:
 class TestOneStore:
     """A store of four checkpoints, the second a snapshot; no job runs, no test changes it."""
 
-    def test_list(self, store: Path) -> None:
+    def test_list_command_on_a_store(self, store: Path) -> None:
         for command in (["list"], ["snapshot", "list"]):
             result = run(*command, "-t", store)
             assert result.exit_code == 0, result.output
@@ -73,7 +73,7 @@ class TestOneStore:
             assert checkpoints[3]["aligned"] is True
             assert checkpoints[0]["bytes_to_read"] < checkpoints[3]["bytes_to_read"]
 
-    def test_verify(self, store: Path) -> None:
+    def test_verify_command_on_a_store(self, store: Path) -> None:
         result = run("verify", "-t", store)
         assert result.exit_code == 0, result.output
         assert "4 of 4 checkpoints can be restored" in result.output
@@ -86,7 +86,7 @@ class TestOneStore:
                 int(which[-1]) + (which == "v1")
             ]
 
-    def test_inspect(self, store: Path) -> None:
+    def test_inspect_command_on_a_store(self, store: Path) -> None:
         slot = json.loads(run("inspect", "slot", 1, "-t", store, "--json").stdout)["slots"][0]
         assert slot["rows"] > 0
         assert len(slot["examples"]) == min(10, slot["rows"])
@@ -104,13 +104,13 @@ class TestOneStore:
         result = run("inspect", "slot", "user", "-t", store)
         assert (result.exit_code, "'user' is not a feature" in result.stderr) == (2, True)
 
-    def test_expired_rows_are_counted_and_stay(self, store: Path) -> None:
+    def test_expired_rows_are_counted_but_not_deleted(self, store: Path) -> None:
         found = json.loads(run("expire", "--dry-run", "-t", store, "--json").stdout)
         assert found["dry_run"] is True
         assert found["rows_expired"].keys() == {"factors", "linear", "unused"}
         assert run("expire", "--yes", "-t", store).exit_code == 3
 
-    def test_diff(self, store: Path) -> None:
+    def test_diff_command_on_a_store(self, store: Path) -> None:
         result = run("diff", "v1", "4", "-t", store)
         assert result.exit_code == 0, result.output
         assert "epoch 2 to 4" in result.output
@@ -124,7 +124,7 @@ class TestOneStore:
         assert {table["changed"] for table in same["tables"]} == {0}
 
     @pytest.mark.parametrize("which", ["9", "nosuch", "-1", "²"])
-    def test_an_unknown_checkpoint_is_named(self, store: Path, which: str) -> None:
+    def test_unknown_checkpoint_is_reported(self, store: Path, which: str) -> None:
         result = run("verify", "-t", store, "--json", "--", which)
         assert result.exit_code == 1
         assert json.loads(result.stdout)["error"] == "NoCheckpointError"
@@ -156,7 +156,7 @@ class TestOneStore:
 
 
 @pytest.mark.system
-def test_damage_is_exit_code_5_and_names_the_file(tmp_path: Path) -> None:
+def test_corruption_exits_with_code_5_and_names_the_file(tmp_path: Path) -> None:
     make_store(tmp_path, epochs=3)
     block = tmp_path / block_name(1, Cursor(3, 1))
     data = bytearray(block.read_bytes())

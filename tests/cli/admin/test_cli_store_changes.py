@@ -55,7 +55,7 @@ def test_reshard_makes_a_checkpoint_of_the_same_model(tmp_path: Path) -> None:
     assert run("reshard", "--shards", 0, "--yes", "-t", tmp_path).exit_code == 2
 
 
-def test_prune_keeps_what_its_limits_allow(tmp_path: Path) -> None:
+def test_prune_respects_its_retention_limits(tmp_path: Path) -> None:
     make_store(tmp_path, epochs=4)
     result = run("prune", "--keep-checkpoints", 2, "--yes", "-t", tmp_path)
     assert result.exit_code == 0, result.output
@@ -69,7 +69,7 @@ def test_prune_keeps_what_its_limits_allow(tmp_path: Path) -> None:
     assert "deleted 1 checkpoint (epoch 3) and " in pruned.output
 
 
-def test_prune_makes_room_for_its_lease_on_a_full_disk(
+def test_prune_frees_space_for_its_lease_on_a_full_disk(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     make_store(tmp_path, epochs=7)
@@ -111,7 +111,7 @@ def test_prune_counts_the_bytes_of_leftovers(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("url", ["folder", "file"])
-def test_an_export_is_a_store_of_its_own(tmp_path: Path, url: str) -> None:
+def test_export_is_a_standalone_store(tmp_path: Path, url: str) -> None:
     manifests = make_store(tmp_path / "store", epochs=3)
     run("snapshot", "export", "2", tmp_path / "x", "-t", tmp_path / "store")
     copy = tmp_path / "copy"
@@ -166,7 +166,7 @@ def test_an_interrupted_export_can_be_repeated(
     assert run(*command).exit_code == 0
 
 
-def test_without_a_job_a_snapshot_is_of_the_newest_checkpoint(tmp_path: Path) -> None:
+def test_offline_snapshot_uses_the_newest_checkpoint(tmp_path: Path) -> None:
     make_store(tmp_path, epochs=2)
     result = run("snapshot", "create", "week-1", "--json", "-t", tmp_path)
     assert result.exit_code == 0, result.output

@@ -67,5 +67,5 @@ KEYS: dict[type, str] = {
 
 
 @pytest.mark.parametrize("kind", KEYS, ids=lambda kind: kind.__name__)
-def test_the_keys_of_json_stay(kind: Any) -> None:
+def test_json_output_keys_are_stable(kind: Any) -> None:
     assert {field.name for field in fields(kind)} >= set(KEYS[kind].split())

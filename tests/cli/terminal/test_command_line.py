@@ -31,7 +31,7 @@ def test_tokens_and_credentials_are_hidden() -> None:
 
 
 @pytest.mark.system
-def test_the_process_shows_itself_without_them() -> None:
+def test_process_command_line_hides_credentials() -> None:
     command = [sys.executable, "-c", _SHOW, "train", "--store", "s3://AKIA:hunter2@bucket/x"]
     shown = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=True).stdout
     assert "train --store s3://***@bucket/x" in shown

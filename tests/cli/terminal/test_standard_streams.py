@@ -61,7 +61,7 @@ def said(tmp_path: Path) -> Iterator[IO[str]]:
         yield file
 
 
-def test_a_full_disk_behind_the_output_costs_the_output_alone(
+def test_full_disk_on_the_output_stream_loses_only_the_output(
     tmp_path: Path, said: IO[str]
 ) -> None:
     with Path("/dev/full").open("w") as full:
@@ -72,7 +72,7 @@ def test_a_full_disk_behind_the_output_costs_the_output_alone(
     assert learned(tmp_path) == RECORDS
 
 
-def test_metrics_that_cannot_be_written_are_one_line_after_all_was_learned(
+def test_unwritable_metrics_give_a_one_line_error_after_training(
     tmp_path: Path, said: IO[str]
 ) -> None:
     (tmp_path / "outcome.json").symlink_to("/dev/full")
@@ -83,14 +83,14 @@ def test_metrics_that_cannot_be_written_are_one_line_after_all_was_learned(
 
 
 @pytest.mark.parametrize("closed", ["output", "error"])
-def test_a_closed_descriptor_costs_the_output_alone(
+def test_closed_descriptor_loses_only_the_output(
     tmp_path: Path, said: IO[str], closed: str
 ) -> None:
     out, err = (None if closed == stream else said.fileno() for stream in ("output", "error"))
     assert (train(tmp_path, out, err), learned(tmp_path)) == (0, RECORDS), text_in(said)
 
 
-def test_a_command_begun_without_any_descriptor_learns_all(tmp_path: Path) -> None:
+def test_training_completes_with_all_standard_streams_closed(tmp_path: Path) -> None:
     """Begun anew, as a shell does it: Python itself finds none."""
     job = write_job(tmp_path, source={"format": "synthetic", "records": RECORDS})
     command = ["train", job, "--json", tmp_path / "outcome.json"]
@@ -101,7 +101,7 @@ def test_a_command_begun_without_any_descriptor_learns_all(tmp_path: Path) -> No
     assert (done.returncode, learned(tmp_path)) == (0, RECORDS)
 
 
-def test_a_reader_that_goes_away_does_not_end_training(tmp_path: Path) -> None:
+def test_broken_pipe_does_not_stop_training(tmp_path: Path) -> None:
     job = write_job(tmp_path, source={"format": "synthetic", "records": RECORDS})
     reader, writer = os.pipe()
     process = begin_over(
@@ -127,7 +127,7 @@ def test_a_reader_that_goes_away_does_not_end_training(tmp_path: Path) -> None:
     ids=lambda command: " ".join(command[1:3]),
 )
 @pytest.mark.parametrize("on_terminal", [False, True], ids=["pipe", "terminal"])
-def test_an_ascii_terminal_gets_ascii_signs(
+def test_ascii_terminal_gets_only_ascii_characters(
     trained: Path, command: Sequence[str], on_terminal: bool
 ) -> None:
     places = {"JOB": str(trained / "job.yaml"), "STORE": str(trained / "store")}
@@ -170,7 +170,7 @@ class Interrupted:
 
 
 @pytest.mark.parametrize("command", ["trilith.cli", "trilith.cli.admin"])
-def test_an_interrupt_while_a_command_loads_ends_it_like_any_other(
+def test_interrupt_during_startup_exits_like_any_other_interrupt(
     command: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setitem(sys.modules, f"{command}.app", cast("ModuleType", Interrupted()))

@@ -70,7 +70,7 @@ def test_a_client_finds_the_job_at_any_of_several_addresses() -> None:
         targets()
 
 
-def test_a_wrong_token_and_an_absent_job_are_errors() -> None:
+def test_wrong_token_and_unreachable_job_are_errors() -> None:
     with (
         AdminServer(Job(), AdminSection(tokens=(TokenSource(TOKEN),))) as admin,
         pytest.raises(AdminRefusedError, match="token"),

@@ -12,13 +12,13 @@ from trilith.cluster.coordinator.reports import Problem
 
 
 @pytest.mark.parametrize("pair", PAIRS.values(), ids=PAIRS)
-def test_what_may_be_none_may_be_absent(pair: ReportCodec) -> None:
+def test_optional_report_fields_match_optional_protobuf_fields(pair: ReportCodec) -> None:
     described = pair.message.DESCRIPTOR.fields_by_name
     none = {field.name for field in fields(pair.report) if str(field.type).endswith("| None")}
     assert none == {name for name, field in described.items() if field.has_presence}
 
 
-def test_a_field_without_a_partner_is_rejected() -> None:
+def test_field_without_a_protobuf_counterpart_is_rejected() -> None:
     @dataclass
     class Range:
         begin: int
@@ -30,6 +30,6 @@ def test_a_field_without_a_partner_is_rejected() -> None:
         ReportCodec(Range, pb.Range)
 
 
-def test_a_problem_arrives_complete() -> None:
+def test_problem_round_trips_with_all_fields() -> None:
     problem = Problem("bad", "shard 1 is away", "look at its log", "shard", "ml-2 is down")
     assert report_of(Problem, message_of(pb.Problem, problem)) == problem

@@ -76,7 +76,7 @@ JOBS = {
 
 
 @pytest.mark.parametrize("name", JOBS)
-def test_onnx_runtime_answers_as_predict_does(tmp_path, name) -> None:
+def test_onnx_runtime_matches_predict(tmp_path, name) -> None:
     check_export(shop_job(tmp_path, **JOBS[name]))
 
 
@@ -106,7 +106,7 @@ SPELLINGS = {
 }  # fmt: skip
 
 
-def test_the_export_reads_a_value_as_trilith_does_or_rejects_it(tmp_path) -> None:
+def test_export_parses_values_like_trilith_or_rejects_them(tmp_path) -> None:
     features = [
         USER,
         {**ITEM, "column": "about.item"},
@@ -142,7 +142,7 @@ def test_the_export_reads_a_value_as_trilith_does_or_rejects_it(tmp_path) -> Non
     assert wrong == []
 
 
-def test_the_export_rejects_other_time_units_and_nulls_that_a_server_would_fill_in(
+def test_export_rejects_other_time_units_and_nulls_that_a_server_fills_in(
     tmp_path,
 ) -> None:
     job = shop_job(
@@ -171,7 +171,7 @@ def test_the_export_rejects_other_time_units_and_nulls_that_a_server_would_fill_
                 predict([whole | {column: nothing}])
 
 
-def test_the_program_reads_lines_and_asks_for_what_a_server_would_fill_in(tmp_path) -> None:
+def test_scoring_script_reads_lines_and_requires_server_filled_features(tmp_path) -> None:
     job = shop_job(tmp_path, features=[USER, ITEM, BEFORE])
     train(job)
     rejected = export(job, "--format", "onnx")

@@ -116,7 +116,7 @@ def test_numpy_computes_the_same_logits(tmp_path: Path, kind: str) -> None:
 
 
 @needs_torch
-def test_an_embedding_bag_of_pytorch_computes_the_same_logits(tmp_path: Path) -> None:
+def test_pytorch_embedding_bag_computes_the_same_logits(tmp_path: Path) -> None:
     torch: Any = importlib.import_module("torch")
     found = export(tmp_path, "fm")
     weights, bags = torch.from_numpy(found.weights), torch.from_numpy(found.bags)
@@ -128,7 +128,7 @@ def test_an_embedding_bag_of_pytorch_computes_the_same_logits(tmp_path: Path) ->
     np.testing.assert_allclose(logits.numpy(), found.logits, atol=1e-5)
 
 
-def test_a_folder_with_anything_in_it_is_left_alone(tmp_path: Path) -> None:
+def test_non_empty_folder_is_not_modified(tmp_path: Path) -> None:
     job = write_job(tmp_path, store={"url": "store"})
     assert run("train", job, "--quiet").exit_code == 0
     (tmp_path / "notes.txt").write_text("mine", encoding="utf-8")

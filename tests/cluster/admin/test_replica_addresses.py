@@ -23,7 +23,7 @@ def test_a_new_client_finds_the_replicas_that_were_last_ready(tmp_path) -> None:
     assert all(is_store_file(info.name) for info in location.list())
 
 
-def test_a_list_is_written_once_and_a_failure_is_retried_and_logged_once(caplog) -> None:
+def test_address_list_is_written_once_and_failures_are_retried_and_logged(caplog) -> None:
     attempts = []
 
     class Store:

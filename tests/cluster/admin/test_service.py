@@ -72,13 +72,13 @@ def example(kind: type[PsError]) -> PsError:
     return error
 
 
-def test_a_status_arrives_complete(client: AdminClient, job: RecordingJob) -> None:
+def test_status_round_trips_with_all_fields(client: AdminClient, job: RecordingJob) -> None:
     assert client.status() == STATUS
     job.state = BARE
     assert client.status() == BARE
 
 
-def test_no_proxy_stands_between_operator_and_job(
+def test_admin_client_does_not_use_a_proxy(
     server: AdminServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("http_proxy", f"http://{rejecting()}")
@@ -87,7 +87,7 @@ def test_no_proxy_stands_between_operator_and_job(
         assert client.status() == STATUS
 
 
-def test_every_answer_and_argument_arrives_complete(client: AdminClient, job: RecordingJob) -> None:
+def test_every_response_and_argument_round_trips(client: AdminClient, job: RecordingJob) -> None:
     assert client.tables() == TABLES
     assert client.inspect_fid(FID, None) == [ROW, ABSENT]
     assert client.inspect_fid((1 << 64) - 1, "users") == [ROW, ABSENT]
@@ -139,7 +139,7 @@ def test_every_answer_and_argument_arrives_complete(client: AdminClient, job: Re
 
 
 @pytest.mark.parametrize("kind", KINDS.values(), ids=KINDS)
-def test_an_error_of_the_job_is_raised_again(
+def test_job_error_is_reraised_in_the_client(
     client: AdminClient, job: RecordingJob, kind: type[PsError]
 ) -> None:
     error = job.fails = example(kind)
@@ -150,7 +150,7 @@ def test_an_error_of_the_job_is_raised_again(
     assert vars(raised.value) == vars(error)
 
 
-def test_facts_too_long_for_a_header_give_the_nearest_plain_error(
+def test_error_details_too_long_for_a_header_fall_back_to_the_base_error(
     client: AdminClient, job: RecordingJob
 ) -> None:
     job.fails = IncompatibleModelError("file:///x", [f"slot {i} is gone" for i in range(1_000)])
@@ -186,7 +186,7 @@ def test_other_clients_see_a_status_code(
     assert rejected.value.details() == str(error)
 
 
-def test_a_fault_is_logged_under_an_id_and_hides_its_message(
+def test_internal_error_is_logged_with_an_id_and_hides_its_message(
     client: AdminClient, job: RecordingJob, caplog: pytest.LogCaptureFixture
 ) -> None:
     job.fails = RuntimeError("secret of the job")
@@ -214,7 +214,7 @@ def test_a_fault_is_logged_under_an_id_and_hides_its_message(
     ],
     ids=lambda value: type(value).__name__,
 )
-def test_a_wrong_request_is_rejected_before_the_job_is_asked(
+def test_invalid_request_is_rejected_before_reaching_the_job(
     server: AdminServer, job: RecordingJob, request_: Any, message: str
 ) -> None:
     with grpc.insecure_channel(server.address) as channel:
@@ -231,7 +231,7 @@ def test_a_wrong_request_is_rejected_before_the_job_is_asked(
     assert job.calls == []
 
 
-def test_however_many_operations_wait_status_and_cancel_are_answered(
+def test_status_and_cancel_respond_while_many_operations_wait(
     client: AdminClient, job: RecordingJob
 ) -> None:
     job.gate = threading.Event()
@@ -340,7 +340,7 @@ def test_a_port_in_use_is_an_error(server: AdminServer, job: RecordingJob) -> No
     second.stop()
 
 
-def test_a_port_before_start_is_an_error(job: RecordingJob) -> None:
+def test_reading_the_port_before_start_is_an_error(job: RecordingJob) -> None:
     server = AdminServer(job)
     with pytest.raises(AdminStartError, match=r"call start\(\) first"):
         _ = server.port

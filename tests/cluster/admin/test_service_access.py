@@ -38,7 +38,7 @@ EVERYWHERE = "0.0.0.0"  # noqa: S104
         (AdminSection(port=70_000), "port is 70000"),
     ],
 )
-def test_settings_that_let_strangers_in_are_rejected(
+def test_insecure_settings_are_rejected(
     job: RecordingJob, settings: AdminSection, message: str
 ) -> None:
     with pytest.raises(SpecError, match=message):
@@ -66,7 +66,7 @@ def test_a_call_without_the_token_is_rejected(job: RecordingJob) -> None:
 
 
 @pytest.mark.system
-def test_beyond_loopback_it_takes_a_token_and_tls(job: RecordingJob, tmp_path: Path) -> None:
+def test_non_loopback_address_requires_a_token_and_tls(job: RecordingJob, tmp_path: Path) -> None:
     cert, key = make_certificate(tmp_path)
     settings = AdminSection(EVERYWHERE, tls=Tls(cert, key), tokens=TOKENS)
     with AdminServer(job, settings) as server:
@@ -96,7 +96,7 @@ def test_a_wrong_certificate_is_an_error(job: RecordingJob) -> None:
 
 
 @pytest.mark.system
-def test_the_token_is_checked_before_the_request_is_taken_in(job: RecordingJob) -> None:
+def test_token_is_checked_before_the_request_is_read(job: RecordingJob) -> None:
     method = "/trilith.admin.v1.Admin/GetStatus"
     over = threading.Event()
 

@@ -41,7 +41,7 @@ def step_at(world, guard, offset):
     return at
 
 
-def test_the_good_checkpoint_is_the_newest_from_before_the_last_good_window(started):
+def test_good_checkpoint_is_the_newest_before_the_last_good_window(started):
     world, guard = started()
     made = [step_at(world, guard, offset) for offset in (5, 10, 12, 15, 17)]
     world.cluster.has_bad_data = True
@@ -51,9 +51,7 @@ def test_the_good_checkpoint_is_the_newest_from_before_the_last_good_window(star
 
 
 @pytest.mark.parametrize(("last_good", "index"), [(2, 0), (4, 0), (5, 3), (7, 5)])
-def test_while_windows_close_late_the_oldest_and_the_three_newest_checkpoints_wait(
-    started, last_good, index
-):
+def test_late_windows_keep_the_oldest_and_three_newest_checkpoints(started, last_good, index):
     world, guard = started()
     guard._windows.closed = lambda _: []
     made = [step_at(world, guard, 5 * window) for window in range(1, 7)]
@@ -64,7 +62,7 @@ def test_while_windows_close_late_the_oldest_and_the_three_newest_checkpoints_wa
     assert world.coordinator.job.publishing.checkpoint == made[index]
 
 
-def test_the_guard_rolls_back_once_and_again_only_if_the_data_turns_bad_again(started):
+def test_guard_rolls_back_again_only_if_the_data_turns_bad_again(started):
     world, guard = started(rolls_back=True)
     good, *_ = (step_at(world, guard, offset) for offset in (5, 10))
     for offset in (20, 30):
@@ -80,7 +78,7 @@ def test_the_guard_rolls_back_once_and_again_only_if_the_data_turns_bad_again(st
     assert sum("rolled back" in message for message in world.messages) == 2
 
 
-def test_an_operator_ends_a_hold_although_the_data_is_still_unusual(started):
+def test_operator_can_end_a_hold_while_the_data_is_still_anomalous(started):
     world, guard = started()
     world.cluster.has_bad_data = True
     guard.step()
@@ -91,7 +89,7 @@ def test_an_operator_ends_a_hold_although_the_data_is_still_unusual(started):
     assert (world.cluster.has_bad_data, guard.status().state) == (False, "watching")
 
 
-def test_the_baseline_is_saved_every_minute_and_each_failure_is_reported_once(started):
+def test_baseline_is_saved_every_minute_and_each_failure_is_reported_once(started):
     world, scripted = started()
     store, saved_s = world.cluster.store, []
     store.write(GUARD, [b"damaged"])

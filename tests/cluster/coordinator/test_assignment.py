@@ -36,7 +36,7 @@ def test_every_partition_has_one_worker(
 
 
 @given(PARTITIONS, WORKERS, before())
-def test_numbers_differ_by_one_at_the_most(
+def test_partition_counts_differ_by_at_most_one(
     partitions: set[str], workers: set[int], had: dict[int, tuple[str, ...]]
 ) -> None:
     numbers = [len(own) for own in assign(partitions, workers, had).values()]
@@ -44,7 +44,7 @@ def test_numbers_differ_by_one_at_the_most(
 
 
 @given(PARTITIONS, WORKERS, before())
-def test_no_more_partitions_change_hands_than_evenness_asks_for(
+def test_rebalancing_moves_the_fewest_partitions(
     partitions: set[str], workers: set[int], had: dict[int, tuple[str, ...]]
 ) -> None:
     found = assign(partitions, workers, had)
@@ -58,7 +58,7 @@ def test_no_more_partitions_change_hands_than_evenness_asks_for(
 
 
 @given(PARTITIONS, WORKERS, before())
-def test_dealing_again_changes_nothing(
+def test_reassignment_is_idempotent(
     partitions: set[str], workers: set[int], had: dict[int, tuple[str, ...]]
 ) -> None:
     once = assign(partitions, workers, had)
@@ -73,7 +73,7 @@ def review(job, seconds=0.0):
     return job.ownership.review()
 
 
-def test_the_remainder_goes_to_the_first_workers_and_partitions_are_dealt_in_order():
+def test_partitions_are_assigned_in_order_with_extras_to_the_first_workers():
     assert assign("edcba", [1, 0], {}) == {0: ("a", "b", "c"), 1: ("d", "e")}
 
 
@@ -87,7 +87,7 @@ def test_the_first_assignment_waits_three_seconds_for_missing_workers():
 
 
 @pytest.mark.parametrize(("is_live", "every_s"), [(False, 10.0), (True, 1.0)])
-def test_a_live_source_is_listed_every_second_and_any_other_every_ten(is_live, every_s):
+def test_live_source_is_listed_every_second_and_others_every_ten_seconds(is_live, every_s):
     job = Job(ManualClock(5_000_000), workers=1, names="", is_live=is_live)
     assert not job.ownership.is_empty
     review(job)
@@ -117,7 +117,7 @@ def test_only_a_new_worker_with_all_partitions_continues_the_metrics():
     assert job.ownership.of(0, "a") is None
 
 
-def test_a_worker_that_has_read_alone_is_told_of_the_second_partition_but_not_of_the_fourth():
+def test_sole_reader_is_reassigned_for_the_second_partition_not_the_fourth():
     job = Job(ManualClock(), workers=2, names="p")
     assert (review(job), job.ownership.active) == ([0, 1], (1, "the stream has 1 partition(s)"))
     for name, changed in (("q", [0, 1]), ("r", [0]), ("s", [1])):
@@ -125,7 +125,7 @@ def test_a_worker_that_has_read_alone_is_told_of_the_second_partition_but_not_of
         assert (review(job, 10.0), review(job), job.ownership.active) == (changed, [], (2, ""))
 
 
-def test_the_assignment_of_a_dead_worker_is_dropped_even_if_nobody_takes_it_over():
+def test_dead_worker_loses_its_assignment_even_without_a_replacement():
     job = Job(ManualClock(), workers=1)
     review(job)
     generation = job.store.generation

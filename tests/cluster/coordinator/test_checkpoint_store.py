@@ -111,7 +111,7 @@ class Saving:
         (100, {"p": 5}, {}, {}, 2 * 2 + 2 + 2),
     ],
 )
-def test_a_checkpoint_waits_briefly_for_the_counts_of_live_workers_that_have_trained(
+def test_checkpoint_waits_briefly_for_the_counts_of_live_workers(
     scheduler, workers, saved, stood, counted, seconds
 ):
     job = Job(scheduler, workers=workers)
@@ -132,7 +132,7 @@ def test_a_checkpoint_waits_briefly_for_the_counts_of_live_workers_that_have_tra
         ("second", 1, False),
     ],
 )
-def test_a_checkpoint_is_cut_between_batches_unless_a_worker_takes_ten_seconds_to_pause(
+def test_checkpoint_is_taken_between_batches_unless_pausing_times_out(
     scheduler, process, responded, is_cut
 ):
     job = Job(scheduler, workers=1)
@@ -146,7 +146,7 @@ def test_a_checkpoint_is_cut_between_batches_unless_a_worker_takes_ten_seconds_t
 
 
 @pytest.mark.parametrize(("call", "seconds"), [("seal", 10), ("save", 120)])
-def test_a_shard_that_hangs_is_suspected_and_left_out_of_the_checkpoint(scheduler, call, seconds):
+def test_hung_shard_is_suspected_and_excluded_from_the_checkpoint(scheduler, call, seconds):
     saving, written = Saving(Job(scheduler, shards=2)), []
     getattr(saving.ports[0], call).side_effect = hang
     assert seconds_of(scheduler, lambda: written.append(saving.checkpoints.commit())) == seconds
@@ -154,9 +154,7 @@ def test_a_shard_that_hangs_is_suspected_and_left_out_of_the_checkpoint(schedule
 
 
 @pytest.mark.parametrize(("deadline_s", "suspected"), [(9.5, [0]), (10.0, []), (11.0, [])])
-def test_only_a_periodic_version_gives_up_on_a_shard_that_makes_progress(
-    scheduler, deadline_s, suspected
-):
+def test_only_a_periodic_version_times_out_on_a_progressing_shard(scheduler, deadline_s, suspected):
     job = Job(scheduler)
     saving = Saving(job)
     job.instances[0][0].report(idle_s={"seal": 0.0})
@@ -179,7 +177,7 @@ def test_only_a_periodic_version_gives_up_on_a_shard_that_makes_progress(
         (SpecError("odd"), [], [], 0, 1),
     ],
 )
-def test_each_error_of_a_shard_has_its_remedy_and_fails_only_a_whole_checkpoint(
+def test_each_shard_error_is_handled_and_fails_only_a_full_checkpoint(
     scheduler, call, error, suspected, restored, failures, messages
 ):
     job = Job(scheduler)
@@ -192,7 +190,7 @@ def test_each_error_of_a_shard_has_its_remedy_and_fails_only_a_whole_checkpoint(
     assert (saving.store.record_failure.call_count, len(job.messages)) == (failures, messages)
 
 
-def test_a_whole_checkpoint_needs_the_same_leaders_from_its_start_to_its_commit(scheduler):
+def test_full_checkpoint_needs_the_same_leaders_until_its_commit(scheduler):
     job = Job(scheduler, shards=2)
     checkpoints = Saving(job).checkpoints
     written = checkpoints.commit_all(worker=b"state", skips={"p": ((1, 2),)})
@@ -273,7 +271,7 @@ def test_a_stop_waits_for_the_end_of_the_stream_only_if_that_is_expected(
     "error",
     [ShardUnavailableError("a", "b"), NotLeadingError("a", "b", "c"), BlockGapError(0, 1, 2)],
 )
-def test_a_stop_tries_twenty_times_to_save_all_shards_and_then_saves_the_others(scheduler, error):
+def test_stop_tries_all_shards_twenty_times_and_then_saves_the_rest(scheduler, error):
     job, checkpoints = Job(scheduler), Mock()
     training = SimpleNamespace(finished_version=job.leaders.routing_table.version, failure=None)
     checkpoints.commit.side_effect = [*[error] * 20, None]

@@ -87,7 +87,7 @@ def crash_before(world: World, mark: Mark) -> Iterator[None]:
         sys.settrace(previous)
 
 
-def test_every_protocol_has_its_steps_marked() -> None:
+def test_every_protocol_has_crash_points() -> None:
     assert len(STEPS) >= 30
     assert len(CONSTRUCTION) >= 3
 

@@ -55,7 +55,7 @@ def process(
     )
 
 
-def test_nobody_is_chosen_where_nobody_is() -> None:
+def test_no_leader_is_elected_without_candidates() -> None:
     assert elect([], 0, 2, SAVED) is None
 
 
@@ -80,19 +80,21 @@ def test_nobody_is_chosen_where_nobody_is() -> None:
         ([process("a", "following"), process("b", "empty")], ("restore", "b")),
     ],
 )
-def test_whoever_is_furthest_on_leads(there: list[Candidate], expected: tuple[str, str]) -> None:
+def test_most_up_to_date_candidate_is_elected(
+    there: list[Candidate], expected: tuple[str, str]
+) -> None:
     choice = elect(there, 0, 2, SAVED)
     assert choice is not None
     assert (choice.how, choice.candidate.instance.name) == expected
 
 
-def test_nothing_is_kept_where_the_job_goes_on_from_elsewhere() -> None:
+def test_election_restores_if_in_memory_state_may_not_be_kept() -> None:
     choice = elect([process("a", "leading", (12, 3))], 0, 2, SAVED, may_keep=False)
     assert choice is not None
     assert choice.how == "restore"
 
 
-def test_who_is_to_be_replaced_leads_only_where_there_is_no_other() -> None:
+def test_process_being_replaced_is_elected_only_as_a_last_resort() -> None:
     old, standby = process("a", "leading", (12, 3)), process("b", "following", (11, 3))
     choice = elect([old, standby], 0, 2, SAVED, avoid="a")
     assert choice is not None
@@ -102,7 +104,7 @@ def test_who_is_to_be_replaced_leads_only_where_there_is_no_other() -> None:
     assert choice.how == "restore"
 
 
-def test_a_failing_election_backs_off_to_a_second_but_retries_at_once_after_a_change(scheduler):
+def test_failing_election_backs_off_but_retries_at_once_after_a_change(scheduler):
     job = Job(scheduler)
     attempts = job.instances[0][0].port.lead.side_effect = Attempts(scheduler, StoreError("full"))
     leadership = Leadership(job)
@@ -121,7 +123,7 @@ def test_a_failing_election_backs_off_to_a_second_but_retries_at_once_after_a_ch
     ("requests", "source"),
     [([True, True], "standby"), ([True, False], "store"), ([False, True], "store")],
 )
-def test_a_suspended_election_waits_and_restores_if_any_request_says_so(
+def test_suspended_election_waits_and_restores_if_any_request_requires_it(
     scheduler, requests, source
 ):
     job = Job(scheduler)
@@ -142,7 +144,7 @@ def test_a_suspended_election_waits_and_restores_if_any_request_says_so(
     assert job.messages == []
 
 
-def test_a_leader_that_turns_out_to_have_an_uncommitted_rollback_is_restored(scheduler):
+def test_leader_with_an_uncommitted_rollback_is_restored(scheduler):
     job = Job(scheduler)
     [instance], leadership = job.instances[0], Leadership(job)
     instance.port.lead.side_effect = [replace(instance.status, rolled_back_at=1), instance.status]
@@ -185,7 +187,7 @@ def test_only_the_first_three_restores_of_an_election_count_as_progress(
     assert countdown() == pytest.approx(left_s, abs=0.01)
 
 
-def test_the_process_to_avoid_is_asked_only_if_no_other_responds_within_five_seconds(scheduler):
+def test_avoided_process_is_used_only_if_no_other_responds_in_five_seconds(scheduler):
     job = Job(scheduler, standbys=1)
     (leader, standby), leadership = job.instances[0], Leadership(job)
 
@@ -259,7 +261,7 @@ def test_many_shards_are_polled_less_often_unless_their_leaders_change():
     assert polls == [1, 1, 2, 3, 3]
 
 
-def test_a_process_that_misses_a_poll_of_a_second_keeps_its_last_status(scheduler):
+def test_process_that_misses_a_poll_keeps_its_last_status(scheduler):
     job = Job(scheduler, standbys=1)
     (leader, standby), (supervisor, _) = job.instances[0], supervised(job)
     supervisor.look()
@@ -293,7 +295,7 @@ def test_old_shards_stop_as_soon_as_all_replicas_have_switched(scheduler):
         assert job.fleet.retire.call_count == calls
 
 
-def test_the_number_of_active_workers_is_reported_when_it_changes_for_a_reason(scheduler):
+def test_active_worker_count_is_reported_when_it_changes_with_a_reason(scheduler):
     job = Job(scheduler, workers=2)
     limits = [(2, ""), (1, "young"), (1, "sparse"), (2, ""), (2, "")]
 
@@ -309,7 +311,7 @@ def test_the_number_of_active_workers_is_reported_when_it_changes_for_a_reason(s
     job.fleet.nudge.assert_called_once()
 
 
-def test_a_standby_is_told_again_if_it_stops_following_or_its_leader_changes(scheduler):
+def test_follow_command_is_resent_if_a_standby_stops_or_its_leader_changes(scheduler):
     job = Job(scheduler, standbys=2)
     (leader, other, standby), standbys = job.instances[0], Standbys(job)
 

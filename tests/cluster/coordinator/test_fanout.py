@@ -164,7 +164,7 @@ def test_a_barrier_waits_for_each_live_worker_that_may_still_train(scheduler, fi
 
 
 @pytest.mark.parametrize("fault", ["behind", "ahead", "fails"])
-def test_workers_train_for_half_a_second_between_attempts_to_align_the_shards(scheduler, fault):
+def test_workers_train_for_half_a_second_between_alignment_attempts(scheduler, fault):
     job = Job(scheduler, shards=2)
     [first], [second] = job.instances
     if fault == "fails":
@@ -198,7 +198,7 @@ def test_overlapping_pauses_share_a_number_and_the_next_gets_a_new_one():
     assert barrier.raise_() == 12
 
 
-def test_a_deadline_is_extended_only_for_live_processes_that_have_not_responded(scheduler):
+def test_deadline_is_extended_only_for_live_processes_yet_to_respond(scheduler):
     callees, extended = {name: Callee(name) for name in ("done", "dead", "slow")}, []
 
     def call(name, callee):

@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     from tests.cluster.coordinator.world import World
 
 
-def test_a_leader_dies_between_its_save_and_the_commit(make_world: Callable[..., World]) -> None:
+def test_leader_death_between_save_and_commit(make_world: Callable[..., World]) -> None:
     """The new leader is restored without the saved block. No process dies during the stop."""
     world = make_world(shards=1, checkpoint_every_s=NEVER_S)
     world.stream.limit = 10
@@ -40,7 +40,7 @@ def test_a_leader_dies_between_its_save_and_the_commit(make_world: Callable[...,
     assert coordinator.is_finished
 
 
-def test_a_leader_dies_while_the_manifest_with_its_block_is_written(
+def test_leader_death_while_the_manifest_is_written(
     make_world: Callable[..., World],
 ) -> None:
     """The new leader cannot continue from that block, which the job only notices when it stops."""
@@ -66,7 +66,7 @@ def test_a_leader_dies_while_the_manifest_with_its_block_is_written(
     assert coordinator.is_finished
 
 
-def test_a_leader_dies_during_the_final_stop(make_world: Callable[..., World]) -> None:
+def test_leader_death_during_the_final_stop(make_world: Callable[..., World]) -> None:
     """The only shard restarts empty, so no other shard shows that it is behind."""
     world = make_world(shards=1, checkpoint_every_s=NEVER_S)
     coordinator = world.start()
@@ -78,7 +78,7 @@ def test_a_leader_dies_during_the_final_stop(make_world: Callable[..., World]) -
     assert coordinator.is_finished
 
 
-def test_a_leader_dies_after_the_job_was_seen_to_be_finished(
+def test_leader_death_after_the_job_is_seen_as_finished(
     make_world: Callable[..., World],
 ) -> None:
     world = make_world(shards=1, checkpoint_every_s=NEVER_S)
@@ -91,7 +91,7 @@ def test_a_leader_dies_after_the_job_was_seen_to_be_finished(
     assert world.newest().positions == world.stream.lengths
 
 
-def test_a_job_that_cannot_be_trained_to_the_end_again_fails(
+def test_job_fails_if_it_cannot_retrain_to_the_end(
     make_world: Callable[..., World], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("trilith.cluster.coordinator.last_checkpoint._RETRAIN_TO_END_S", 30.0)
@@ -107,7 +107,7 @@ def test_a_job_that_cannot_be_trained_to_the_end_again_fails(
     assert world.newest().positions == {"p": 10, "q": 10}
 
 
-def test_a_coordinator_that_is_replaced_as_it_stops_has_not_finished(
+def test_coordinator_replaced_while_stopping_does_not_report_finished(
     make_world: Callable[..., World],
 ) -> None:
     world = make_world(shards=1, checkpoint_every_s=NEVER_S)

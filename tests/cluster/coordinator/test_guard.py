@@ -60,9 +60,7 @@ def test_the_guard_survives_a_source_error_and_reports_it_once(
     assert len([message for message in world.messages if "the disk hangs" in message]) == 1
 
 
-def test_predictions_that_were_served_during_a_hold_neither_prolong_nor_renew_it(
-    make_world, monkeypatch
-):
+def test_predictions_served_during_a_hold_neither_extend_nor_renew_it(make_world, monkeypatch):
     coordinator = make_world().start()
     job, settings = coordinator.job, GuardSection(window_s=60.0, warm_up_s=900.0)
     plan = coordinator.plan
@@ -112,7 +110,7 @@ def holding(job, held=None, other=None):
     return holds.Holds(job, models, Mock()), models
 
 
-def test_a_hold_that_cannot_be_saved_is_retried_after_1_to_60_seconds_by_one_thread(scheduler):
+def test_failed_hold_save_is_retried_with_backoff_by_one_thread(scheduler):
     job = Job(scheduler)
     state, models = holding(job)
     attempts = models.keep_held = Attempts(scheduler, StoreUnavailableError("down"))
@@ -130,7 +128,7 @@ def test_a_hold_that_cannot_be_saved_is_retried_after_1_to_60_seconds_by_one_thr
     ("epoch", "is_successor", "message"),
     [(5, False, "still paused"), (0, True, "still paused"), (0, False, "no longer paused")],
 )
-def test_a_pause_outlasts_a_restart_only_if_its_checkpoint_fits_the_model(
+def test_pause_survives_a_restart_only_if_its_checkpoint_fits_the_model(
     scheduler, epoch, is_successor, message
 ):
     job, at = Job(scheduler), Cursor(epoch, 1)
@@ -143,7 +141,7 @@ def test_a_pause_outlasts_a_restart_only_if_its_checkpoint_fits_the_model(
 @pytest.mark.parametrize(
     ("guard", "replicas", "is_held"), [("guard", 1, True), (None, 1, False), ("guard", 0, False)]
 )
-def test_a_hold_outlasts_a_restart_only_if_the_job_still_guards_and_serves(
+def test_hold_survives_a_restart_only_if_guard_and_serving_stay_enabled(
     scheduler, guard, replicas, is_held
 ):
     job = Job(scheduler)
@@ -165,7 +163,7 @@ def test_a_hold_outlasts_a_restart_only_if_the_job_still_guards_and_serves(
         (99, None, 99, 1, True),
     ],
 )
-def test_a_challenger_reverts_to_its_newest_checkpoint_from_before_the_hold_and_the_bad_data(
+def test_challenger_reverts_to_its_last_checkpoint_before_hold_and_bad_data(
     scheduler, monkeypatch, since_us, before, good_us, epoch, warns
 ):
     job, store = Job(scheduler), MemoryStore(scheduler)
@@ -271,7 +269,7 @@ def test_an_alarm_in_an_open_window_holds_publishing_at_the_next_poll(scheduler,
         ({"job": None}, "job", False, 5),
     ],
 )
-def test_a_hold_is_reported_as_served_once_ready_replicas_have_reverted_the_own_and_the_live_model(
+def test_hold_is_served_once_replicas_revert_the_primary_and_live_models(
     scripted_guard, served, live, ready, epoch
 ):
     job, guard = scripted_guard
@@ -291,9 +289,7 @@ def test_a_hold_is_reported_as_served_once_ready_replicas_have_reverted_the_own_
     assert guard.status().epoch == epoch
 
 
-def test_a_webhook_event_gets_four_attempts_and_closing_waits_for_a_limited_time(
-    scheduler, monkeypatch
-):
+def test_webhook_event_gets_four_attempts_and_close_has_a_timeout(scheduler, monkeypatch):
     attempts = Attempts(scheduler)
     monkeypatch.setattr(webhook, "_attempt", lambda *_: attempts() or "HTTP status 500")
     hook = webhook.Webhook("http://hooks.invalid/secret")
@@ -308,7 +304,7 @@ def test_a_webhook_event_gets_four_attempts_and_closing_waits_for_a_limited_time
     )
 
 
-def test_a_webhook_keeps_its_latest_hundred_events_and_resumes_after_a_rest(scheduler, monkeypatch):
+def test_webhook_buffers_the_latest_100_events_and_resumes_after_a_pause(scheduler, monkeypatch):
     posted = []
     monkeypatch.setattr(
         webhook,

@@ -75,11 +75,11 @@ class Job:
         (0.5, 86_400, ": 50 %, live in about 1 d"),
     ],
 )
-def test_the_share_is_rounded_down_and_the_time_up(share, left_s, text):
+def test_progress_is_rounded_down_and_time_left_is_rounded_up(share, left_s, text):
     assert str(HistoryProgress(share, left_s)) == f"catching up with history{text}"
 
 
-def test_the_time_left_follows_the_speed_since_the_start_or_a_rollback(scheduler):
+def test_time_left_uses_the_speed_since_the_start_or_last_rollback(scheduler):
     job = Job(scheduler).run(5.0)
 
     def progress(*times_s):

@@ -78,7 +78,7 @@ def fail_reads(world, is_failing):
 
 @pytest.mark.parametrize("restarted", ["replica", "coordinator", "job"])
 @pytest.mark.parametrize("every_s", [0.25, 3_600.0])
-def test_a_pause_outlasts_pruning_and_a_restart(started, restarted, every_s):
+def test_pause_survives_pruning_and_a_restart(started, restarted, every_s):
     world = started(checkpoint_every_s=every_s, keep_checkpoints=1)
     world.target.pause("publishing")
     world.train_to(40)
@@ -131,7 +131,7 @@ def test_a_pause_keeps_the_last_good_checkpoint_after_the_alarm(started, pauses_
     assert pins(world) == ["good", f"held-by-job_{good.epoch}"]
 
 
-def test_an_alarm_does_not_advance_a_pause(started):
+def test_alarm_does_not_advance_the_paused_checkpoint(started):
     world = started()
     world.target.pause("publishing")
     world.train_to(40)
@@ -157,7 +157,7 @@ def test_old_and_new_replicas_revert_in_a_resharded_job(started, shards, is_good
     settles_at(world, 60)
 
 
-def test_a_replica_keeps_one_version_if_a_shard_of_the_checkpoint_is_unreadable(started):
+def test_replica_keeps_one_version_if_a_checkpoint_shard_is_unreadable(started):
     world = started()
     good = snapshot(world)
     world.train_to(40, saved=True)
@@ -172,7 +172,7 @@ def test_a_replica_keeps_one_version_if_a_shard_of_the_checkpoint_is_unreadable(
     settles_at(world, 10)
 
 
-def test_a_replica_reports_a_mix_if_the_store_fails_during_the_switch(started):
+def test_replica_reports_mixed_versions_if_the_store_fails_mid_switch(started):
     world = started()
     good = snapshot(world)
     world.train_to(40, saved=True)
@@ -207,7 +207,7 @@ def test_the_guard_reports_its_checkpoint_only_once_replicas_serve_it(started):
     assert guard.epoch == world.coordinator.job.publishing.hold.checkpoint.epoch
 
 
-def test_the_guard_reverts_once_a_store_that_was_down_at_the_alarm_is_back(started):
+def test_guard_reverts_once_the_store_recovers_after_an_alarm(started):
     world = started(has_guard=True)
     for offset in (10, 20, 30):
         world.train_to(offset, saved=True)
@@ -286,7 +286,7 @@ def test_pruning_keeps_the_checkpoint_of_a_pause_until_its_snapshot_is_saved(sta
     settles_at(world, 10)
 
 
-def test_a_frozen_server_obeys_a_pause_and_other_readers_do_not(started, monkeypatch):
+def test_frozen_server_respects_a_pause_and_other_readers_do_not(started, monkeypatch):
     world, said = started(), []
     world.target.pause("publishing")
     world.train_to(40, saved=True)
@@ -304,7 +304,7 @@ def test_a_frozen_server_obeys_a_pause_and_other_readers_do_not(started, monkeyp
     assert len(said) == 1
 
 
-def test_the_record_has_the_released_format_while_the_job_publishes(started):
+def test_serving_record_keeps_the_released_format_while_publishing(started):
     world = started()
     fields = [3, "other", [["job", 250_000]], [["other", "text", "job.yaml", ".", None, 2]]]
     released = seal_record(FileKind.SERVING, fields)
@@ -328,7 +328,7 @@ def challenger(world):
     return challenger_of(process(world))
 
 
-def test_a_promoted_model_obeys_a_pause_and_an_alarm(started):
+def test_promoted_model_respects_pauses_and_alarms(started):
     world = started(has_challenger=True)
     good, store = snapshot(world), world.cluster.challenger.store
     promote(world)

@@ -39,7 +39,7 @@ def test_an_idle_job_publishes_and_reports_about_once_a_second(idle, checkpoint_
 
 
 @pytest.mark.parametrize("later_s", [0.0, 0.25, 0.5, 0.75])
-def test_the_first_batch_after_a_rest_is_served_within_the_sync_interval(idle, later_s):
+def test_first_batch_after_idling_is_served_within_the_sync_interval(idle, later_s):
     world = idle(checkpoint_every_s=60.0)
     replica = world.cluster.replica_instances[0].program.replica
     world.scheduler.sleep(later_s)
@@ -56,7 +56,7 @@ def test_a_nudged_worker_stops_waiting_for_its_stream(idle):
         assert world.scheduler.monotonic_s() - began_s < 0.1
 
 
-def test_table_statistics_are_fetched_after_training_and_otherwise_every_five_seconds(idle):
+def test_table_statistics_are_fetched_after_training_or_every_five_seconds(idle):
     world = idle()
     job = RunningJob(world.coordinator, Incidents(world.scheduler))
     job.look = Mock(wraps=job.look)

@@ -33,7 +33,7 @@ def replica(number):
     return ReplicaHeartbeat(number, "first", "node", "code", 1, status)
 
 
-def test_a_process_is_silent_only_after_ten_seconds():
+def test_process_is_unresponsive_only_after_ten_seconds():
     clock = ManualClock(5_000_000)
     members = Members(clock)
     members.record(worker(0))
@@ -48,7 +48,7 @@ def test_a_process_is_silent_only_after_ten_seconds():
     assert members.replicas() == [replica(1)]
 
 
-def test_a_pause_of_the_coordinator_is_not_the_silence_of_a_worker():
+def test_coordinator_pause_does_not_count_toward_worker_timeouts():
     clock = ManualClock()
     members = Members(clock)
     members.record(worker(0))
@@ -92,7 +92,7 @@ def test_the_examples_of_each_assignment_are_counted_once(heartbeats, examples):
     assert members.progress() == (examples, 0)
 
 
-def test_counted_offsets_only_rise(scheduler):
+def test_counted_offsets_never_decrease(scheduler):
     members = Members(scheduler)
     members.record(worker(0, counted={"p": 7, "q": 0}, event_ts_us=3))
     members.record(worker(1, counted={"p": 5}, event_ts_us=9))
@@ -133,7 +133,7 @@ def test_training_is_finished_only_on_the_current_assignment_and_leaders(changes
     assert not training.is_finished
 
 
-def test_an_empty_source_is_finished_once_it_is_listed_and_all_shards_have_leaders():
+def test_empty_source_is_finished_once_listed_and_all_shards_have_leaders():
     job = Job(ManualClock(), names="")
     training = TrainingState(job)
     assert not training.is_finished
@@ -233,7 +233,7 @@ def test_only_shards_with_a_leader_are_suspected():
     assert list(supervisor.suspect.call_args.args[0]) == [1]
 
 
-def test_a_replica_with_other_code_gets_no_leaders_and_each_of_its_processes_is_reported_once():
+def test_replica_with_mismatched_code_gets_no_leaders_and_is_reported_once():
     job = Job(ManualClock(), shards=2)
     heartbeats, _ = heartbeats_of(job)
     for process, code, messages in (

@@ -26,7 +26,7 @@ def test_a_growing_shard_warns_once_at_each_level():
     assert "no longer grow" in full
 
 
-def test_the_time_left_follows_recent_growth():
+def test_time_until_full_is_based_on_recent_growth():
     forecast = MemoryForecast(pytest.fail)
     samples = {0: 0, 300: 0.4, 600: 0.4, 900: 0.4, 910: 0.1, 920: 0.2}
     left_s = [forecast.observe(status(fill), at).memory_full_in_s for at, fill in samples.items()]
@@ -45,7 +45,7 @@ def test_the_time_left_follows_recent_growth():
         (1.5, 0.0, "100% .* no longer grow"),
     ],
 )
-def test_a_shard_warns_at_80_percent_or_from_50_if_it_is_full_within_a_day(fill, left_s, text):
+def test_shard_warns_at_80_percent_or_at_50_if_full_within_a_day(fill, left_s, text):
     found = memory_problem(replace(status(fill), memory_full_in_s=left_s))
     assert found is None if text is None else re.search(text, found.text)
 

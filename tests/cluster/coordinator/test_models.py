@@ -54,7 +54,7 @@ def at(seconds, *, ready=True, fault=None, age_s=None, answers=0):
     return ModelStatus(NAME, ready, age_s, int(seconds * 1e6), 0, answers, fault)
 
 
-def test_shares_may_add_up_to_one_but_not_to_more(world):
+def test_traffic_shares_cannot_sum_to_more_than_one(world):
     assert add(world, "a", 0.25) == {"job": 0.75, "a": 0.25}
     assert shares(world.target.share_model("a", 1.0)) == {"job": 0.0, "a": 1.0}
     for share in (-0.01, 1.01, float("nan")):
@@ -71,7 +71,7 @@ def test_shares_may_add_up_to_one_but_not_to_more(world):
     )
 
 
-def test_the_live_model_and_the_jobs_own_cannot_be_removed(world, monkeypatch):
+def test_live_and_primary_models_cannot_be_removed(world, monkeypatch):
     add(world, "a", 0.5)
     add(world, NAME, 0.25)
     with pytest.raises(SpecError, match="already served"):
@@ -95,7 +95,7 @@ def test_the_live_model_and_the_jobs_own_cannot_be_removed(world, monkeypatch):
     assert shares(world.target.share_model("job", 0.25))["job"] == 0.25
 
 
-def test_a_model_is_promoted_only_if_every_replica_has_it_fresh(world, monkeypatch):
+def test_model_is_promoted_only_if_up_to_date_on_every_replica(world, monkeypatch):
     add(world, NAME)
     for replicas, why in (
         ([], "ready on 0 of 0 replicas; it is still loading"),
@@ -120,7 +120,7 @@ def test_a_promotion_waits_30_seconds_for_a_replica_that_does_not_switch(world, 
         world.target.promote(NAME, max_behind_s=0.0)
 
 
-def test_a_listed_model_has_the_worst_figures_of_its_replicas(world, monkeypatch):
+def test_listed_model_shows_the_worst_metrics_of_its_replicas(world, monkeypatch):
     add(world, NAME)
     loading = at(1, ready=False, fault="no disk", age_s=99.0)
     report(world, monkeypatch, at(90, age_s=2.0, answers=3), at(70, answers=4), loading)
@@ -131,7 +131,7 @@ def test_a_listed_model_has_the_worst_figures_of_its_replicas(world, monkeypatch
     assert own.trainer.store == world.cluster.store.url
 
 
-def test_a_model_that_is_unreadable_after_a_restart_is_reported_once_and_retried(world):
+def test_unreadable_model_after_a_restart_is_reported_once_and_retried(world):
     world.cluster.replica_instances[0].kill()
     for name in "abc":
         add(world, name)
@@ -150,7 +150,7 @@ def test_a_model_that_is_unreadable_after_a_restart_is_reported_once_and_retried
     assert sorted(model.name for model in followed) == ["a", "b", "c"]
 
 
-def test_a_damaged_list_of_models_leaves_the_jobs_own(world):
+def test_corrupt_model_list_falls_back_to_the_primary_model(world):
     add(world, NAME)
     world.cluster.store.write(SERVING, [b"damaged"])
     world.replace_coordinator()
@@ -185,7 +185,7 @@ def windows(*scores, examples=1):
     return model_scores._closed(metrics)
 
 
-def test_models_are_compared_over_the_windows_in_which_both_saw_the_same_examples():
+def test_models_are_compared_only_on_windows_with_the_same_examples():
     score = compared(windows(0.5, 0.25, 0.1), windows(0.25, 0.5))
     assert (score.examples, score.margin) == (3, None)
     assert score.log_loss == pytest.approx(5 * np.log(2) / 3, rel=1e-5)
@@ -194,7 +194,7 @@ def test_models_are_compared_over_the_windows_in_which_both_saw_the_same_example
     assert compared(windows(0.5, examples=2), windows(0.5)) is None
 
 
-def test_a_difference_has_a_margin_from_twenty_windows_on():
+def test_margin_of_error_needs_at_least_twenty_windows():
     scores = [0.25, 0.5] * 10
     assert compared(windows(*scores[:19]), windows(*[0.5] * 19)).margin is None
     margin = compared(windows(*scores, examples=100), windows(*[0.5] * 20, examples=100)).margin

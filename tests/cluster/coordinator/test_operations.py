@@ -51,7 +51,7 @@ def undoable_rollback(world: World) -> int:
 
 @pytest.mark.parametrize("standbys", [0, 1])
 @pytest.mark.parametrize("failure", ["the response is lost", "the coordinator dies", "both die"])
-def test_shards_that_went_back_in_a_failed_rollback_are_restored(
+def test_shards_reverted_by_a_failed_rollback_are_restored(
     make_world: Callable[..., World], failure: str, standbys: int
 ) -> None:
     """The rollback would take back an earlier one, so these shards hold records that the job still skips."""
@@ -103,7 +103,7 @@ def test_training_resumes_if_a_worker_is_replaced_during_a_rollback(
     world.finish_and_check(SKIPS)
 
 
-def test_a_push_that_was_lost_before_a_rollback_is_not_taken_for_the_shorter_one_after_it(
+def test_push_lost_before_a_rollback_is_not_confused_with_a_later_one(
     make_world: Callable[..., World],
 ) -> None:
     """The worker remembers its predictions for the lost push, whose spans then hold fewer examples."""

@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from tests.cluster.coordinator.world import World
 
 
-def test_heartbeats_slow_down_beyond_32_workers_and_never_look_like_silence() -> None:
+def test_heartbeats_slow_down_beyond_32_workers_without_causing_timeouts() -> None:
     assert pace.beat_s(32) == 0.25
     assert pace.beat_s(256) == 4.8
     assert pace.beat_s(1_024) < SILENT_S / 2
@@ -39,7 +39,7 @@ def test_seals_and_polls_slow_down_only_beyond_16_shards() -> None:
     assert pace.seal_s(64, 5.0) == 5.0
 
 
-def test_a_job_with_slow_heartbeats_saves_what_it_counted(
+def test_job_with_slow_heartbeats_saves_its_counts(
     make_world: Callable[..., World], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     # 2 workers then report every 2 s, as 128 do.
@@ -83,7 +83,7 @@ def test_a_status_may_lag_only_while_many_workers_train() -> None:
     assert members.recently_merged().examples == 200
 
 
-def test_the_pace_of_a_job_grows_with_its_size():
+def test_job_intervals_grow_with_job_size():
     assert [pace.beat_s(workers) for workers in (1, 33, 100)] == [0.25, 0.66, 2]
     assert [pace.review_s(workers) for workers in (1, 50)] == [0, 0.5]
     assert [pace.poll_s(shards) for shards in (1, 17)] == [0, 17 / 16]

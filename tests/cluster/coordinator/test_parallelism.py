@@ -27,7 +27,7 @@ class Training:
 
 
 @pytest.mark.parametrize(("batch_size", "age"), [(8, 8_192), (BATCH, AGE), (65_536, 1 << 22)])
-def test_workers_double_as_the_model_ages(batch_size, age):
+def test_active_workers_double_as_training_progresses(batch_size, age):
     ages = [0, 2 * age - 1, 2 * age, 4 * age, 6 * age - 1, 6 * age]
     limits = [Training(examples, batch_size=batch_size).parallelism.limit(6) for examples in ages]
     assert [limit.workers for limit in limits] == [1, 1, 2, 4, 4, 6]
@@ -35,7 +35,7 @@ def test_workers_double_as_the_model_ages(batch_size, age):
     assert not limits[-1].reason
 
 
-def test_a_sparse_stream_has_one_worker_per_batch_in_a_minute():
+def test_sparse_stream_gets_one_worker_per_batch_per_minute():
     training = Training()
     assert training.active_after(2.5) == [2]
     assert "sparse" in training.parallelism.limit(8).reason
@@ -51,7 +51,7 @@ def test_a_constant_event_time_is_dense_unless_it_may_be_a_later_pass(passes, ac
     assert Training(passes=passes).active_after(1, *[float("inf")] * 3)[-1] == active
 
 
-def test_a_rollback_makes_the_model_young_again():
+def test_rollback_resets_the_worker_ramp_up():
     training = Training()
     training.examples, training.time_us = 2 * AGE, 10**14
     assert training.active_after(50, 50) == [2, 2]

@@ -48,7 +48,7 @@ def timed(world, operation):
     return report
 
 
-def test_the_status_of_a_job_in_each_state(started):
+def test_status_is_reported_for_each_job_state(started):
     world = started(standbys=1, replicas=1, checkpoint_every_s=0.25)
     world.train_to(20, saved=True)
     world.scheduler.sleep(2.0)
@@ -74,7 +74,7 @@ def test_the_status_of_a_job_in_each_state(started):
     assert (world.target.status().state, world.target.status().examples_per_s) == ("stopped", 0.0)
 
 
-def test_a_replica_that_is_dead_or_silent_is_not_reported_as_ready(started):
+def test_dead_or_unresponsive_replica_is_not_reported_as_ready(started):
     world = started(replicas=2)
     world.scheduler.sleep(2.0)
     dead, silent = world.cluster.replica_instances
@@ -86,7 +86,7 @@ def test_a_replica_that_is_dead_or_silent_is_not_reported_as_ready(started):
     assert second.last_error.startswith("down: no heartbeat for 12 s")
 
 
-def test_one_failed_checkpoint_does_not_make_the_store_failing(started):
+def test_one_failed_checkpoint_does_not_mark_the_store_as_failing(started):
     world = started()
     store, states = world.coordinator.job.store, []
     for _ in range(2):

@@ -40,7 +40,7 @@ def held(make_world, monkeypatch):
     return world
 
 
-def test_the_webhook_gets_the_reasons_and_the_checkpoint_of_a_hold(held):
+def test_webhook_receives_the_reasons_and_checkpoint_of_a_hold(held):
     hold = held.coordinator.job.publishing.hold
     held.cluster.has_bad_data = False
     held.until(lambda: held.events[1:], "the hold has ended")
@@ -173,7 +173,7 @@ def test_a_deleted_partition_is_assigned_in_its_stage_if_shards_differ_in_it(sta
         ({}, False, {"seal"}),
     ],
 )
-def test_a_job_runs_only_the_tasks_that_it_needs_and_none_after_it_is_abandoned(
+def test_job_runs_only_needed_tasks_and_none_after_it_is_abandoned(
     make_world, settings, has_store, threads
 ):
     world = make_world(shards=1, workers=0, **settings)
@@ -222,7 +222,7 @@ def test_a_job_that_lacks_a_leader_names_the_shard_and_the_reason(make_world):
     assert seconds_of(world.scheduler, wait) == 3
 
 
-def test_a_change_of_stage_lists_its_partitions_at_once_and_forgets_uneven_ones():
+def test_stage_change_relists_partitions_and_forgets_uneven_ones():
     job = Job(ManualClock(), workers=1)
     job.ownership._partitions, _ = partitions(is_staged=True)
     job.ownership.record_uneven(frozenset({"history@5/gone"}))
@@ -241,7 +241,7 @@ def test_a_change_of_stage_lists_its_partitions_at_once_and_forgets_uneven_ones(
         )
 
 
-def test_a_second_stop_returns_the_same_checkpoint_and_lost_metrics_are_reported(make_world):
+def test_second_stop_returns_the_same_checkpoint_and_reports_lost_metrics(make_world):
     world = make_world(shards=1, checkpoint_every_s=NEVER_S)
     world.start()
     world.train_to(None)

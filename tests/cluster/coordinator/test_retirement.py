@@ -56,7 +56,7 @@ def test_only_the_sum_of_retired_offsets_stays_in_a_checkpoint(trained):
 
 
 @pytest.mark.parametrize("event", ["restart", "takeover", "failover", "reshard", "rollback"])
-def test_a_file_that_returns_resumes_at_its_offset(trained, event):
+def test_reappearing_file_resumes_at_its_offset(trained, event):
     world = trained(standbys=int(event == "failover"))
     before, retired = world.checker.newest, retire(world)
     if event == "reshard":
@@ -78,7 +78,7 @@ def test_a_file_that_returns_resumes_at_its_offset(trained, event):
 
 @pytest.mark.parametrize("is_returning", [False, True])
 @pytest.mark.parametrize("victim", ["shard", "coordinator"])
-def test_a_crash_while_offsets_move_loses_none(trained, victim, is_returning):
+def test_crash_while_retiring_offsets_loses_no_offsets(trained, victim, is_returning):
     world = trained(standbys=1)
     if is_returning:
         retire(world)
@@ -113,7 +113,7 @@ def test_an_empty_listing_retires_nothing(trained):
     assert not world.cluster.store.list(RETIRED)
 
 
-def test_files_of_offsets_are_pruned_and_verified(trained):
+def test_offset_files_are_pruned_and_verified(trained):
     world = trained(keep_checkpoints=1)
     retire(world)
     list_only(world, *FILES)
@@ -140,7 +140,7 @@ def test_workers_read_the_stream_with_the_retired_offsets(trained, monkeypatch):
     assert learned[-1] == dict.fromkeys(FILES, 5)
 
 
-def test_a_checkpoint_has_trained_on_its_retired_records(trained):
+def test_retired_records_count_as_trained_in_a_checkpoint(trained):
     world = trained()
     before, retired = world.checker.newest, retire(world)
     assert diff_checkpoints(world.cluster.store, before, retired).positions == {}

@@ -61,7 +61,7 @@ def test_an_unaligned_checkpoint_is_restored_across_a_resharding(started, shards
 
 
 @pytest.mark.parametrize("shards", [2, 3])
-def test_the_guard_rolls_back_to_an_unaligned_checkpoint_and_keeps_later_skips(started, shards):
+def test_guard_rolls_back_to_an_unaligned_checkpoint_and_keeps_later_skips(started, shards):
     world = started(replicas=1)
     good = unaligned_checkpoint(world).at
     world.target.rollback(checkpoint_at(world, 20).at.epoch, {"p": ((50, 55),)}, dry_run=False)
@@ -150,7 +150,7 @@ def test_a_damaged_checkpoint_is_rejected_before_any_shard_changes(started, erro
     world.finish_and_check()
 
 
-def test_a_range_of_event_times_is_skipped_in_all_partitions_even_if_it_arrives_later(started):
+def test_skipped_time_range_applies_to_all_partitions_and_late_records(started):
     world = started(lengths={"p": 40, "q": 30})
     clean, trained = checkpoint_at(world, 10), checkpoint_at(world, 20)
     times = {EVENT_TIME: ((20_000_000, 26_000_000),)}  # the record at offset n has n + 1 seconds

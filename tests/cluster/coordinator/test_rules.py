@@ -58,7 +58,7 @@ def checkpoint(*reached, skips=None, event_ts_us=0):
     )
 
 
-def test_the_guard_skips_from_the_furthest_shard_to_the_present_and_keeps_later_skips():
+def test_guard_skips_from_the_furthest_shard_to_now_and_keeps_later_skips():
     good = checkpoint({"p": 3, "done": 4}, {"p": 5, "done": 4}, event_ts_us=9)
     skips = {"p": ((20, 30),), "gone": ((1, 2),), EVENT_TIME: ((10, 12),)}
     present = checkpoint({"p": 8, "done": 4, "new": 1, "unread": 0}, skips=skips)
@@ -131,7 +131,7 @@ def retiring(deleted, error):
         (0, "1h", True, True),
     ],
 )
-def test_offsets_move_once_a_hundred_are_unused_or_a_file_returns_and_only_with_all_leaders(
+def test_offsets_move_at_100_unused_or_a_returning_file_with_all_leaders_up(
     deleted, delay, returned, is_due
 ):
     job, retirement, attempts = retiring(deleted, OperationCancelledError("cancelled"))
@@ -177,7 +177,7 @@ def test_each_wait_of_two_seconds_is_logged_once():
         assert operations.listed() == (Operation("reshard to 3", None, 5_000_000, False),)
 
 
-def test_cancelling_needs_a_name_among_several_operations_and_waits_twenty_seconds(scheduler):
+def test_cancel_needs_a_name_if_ambiguous_and_waits_twenty_seconds(scheduler):
     operations = Operations(scheduler, scheduler.log)
     with (
         operations.begun("snapshot a"),
@@ -225,7 +225,7 @@ def test_resharding_waits_up_to_five_minutes_for_a_compaction(
     )
 
 
-def test_an_operation_rejects_a_present_whose_shards_differ():
+def test_operation_is_rejected_if_shards_are_at_different_offsets():
     coordinator = Mock()
     coordinator.checkpoints.commit.return_value = replace(make_manifest(7), aligned=False)
     with pytest.raises(JobBusyError, match="different stream offsets at model version 7"):
@@ -233,7 +233,7 @@ def test_an_operation_rejects_a_present_whose_shards_differ():
     assert coordinator.checkpoints.commit.call_args.kwargs["whole"]
 
 
-def test_expired_rows_are_added_up_and_are_deleted_unless_it_is_a_dry_run(scheduler):
+def test_expired_rows_are_summed_and_deleted_except_in_a_dry_run(scheduler):
     job = Job(scheduler, shards=2)
     for rows, [instance] in enumerate(job.instances, 2):
         instance.port.expire.side_effect = lambda _, dry_run, rows=rows: {
@@ -245,9 +245,7 @@ def test_expired_rows_are_added_up_and_are_deleted_unless_it_is_a_dry_run(schedu
     )
 
 
-def test_a_failover_reports_the_lowest_offsets_and_gives_up_after_five_minutes(
-    scheduler, monkeypatch
-):
+def test_failover_reports_the_lowest_offsets_and_times_out_in_five_minutes(scheduler, monkeypatch):
     monkeypatch.setattr(failover, "_POLL_S", 0.1)
     job = Job(scheduler, shards=2)
     [first], [second] = job.instances
@@ -275,7 +273,7 @@ def status_of(job, *, doing=None, paused=(), seen=(), **parts):
     )
 
 
-def test_the_state_of_a_job_follows_its_most_important_fact():
+def test_job_state_reflects_the_highest_priority_condition():
     job = Job(ManualClock(), workers=3)
     for number in range(3):
         job.beat(number, examples_per_s=5.0, event_ts_us=number)
@@ -305,7 +303,7 @@ def test_the_state_of_a_job_follows_its_most_important_fact():
     assert status_of(Job(ManualClock()))[0].event_ts_us == 0
 
 
-def test_a_shard_is_reported_by_its_leading_process_and_its_most_recent_standby():
+def test_shard_status_shows_its_leader_and_most_up_to_date_standby():
     job = Job(ManualClock(), shards=4, standbys=3)
     for shard, (leader, *_) in enumerate(job.instances):
         leader.report(status=ShardStatus(shard, 1, 1, 0, {}, 0, 0, 0, 0), cursor=Cursor(9, 1))
@@ -329,7 +327,7 @@ def test_a_shard_is_reported_by_its_leading_process_and_its_most_recent_standby(
     ("is_local", "is_paused", "why"),
     [(True, False, "train.grain: batch"), (False, True, "resume publishing first")],
 )
-def test_a_job_that_cannot_be_resharded_says_what_to_change(is_local, is_paused, why):
+def test_rejected_resharding_suggests_a_fix(is_local, is_paused, why):
     job = Job(ManualClock())
     job.store, job.plan.needs_local_shard, job.publishing.is_paused = Mock(), is_local, is_paused
     for operation in (resharding.plan_reshard, resharding.reshard):
@@ -341,9 +339,7 @@ def test_a_job_that_cannot_be_resharded_says_what_to_change(is_local, is_paused,
     ("seed", "offset", "error"),
     [(1, 0, IncompatibleModelError), (0, 1, SpecError), (0, 0, NoCheckpointError)],
 )
-def test_a_rollback_needs_the_same_model_and_the_state_of_workers_that_have_trained(
-    seed, offset, error
-):
+def test_rollback_requires_a_matching_model_and_saved_worker_state(seed, offset, error):
     job, store = Job(ManualClock()), Mock(url="store", without_damage=lambda *_: None)
     job.store.checkpoints, job.layout.specs = lambda _: store, (ShardSpec("m", (), seed=0),)
     store.maintenance.pinned = nullcontext
@@ -354,7 +350,7 @@ def test_a_rollback_needs_the_same_model_and_the_state_of_workers_that_have_trai
         rollback.plan_rollback(Mock(job=job), 1, {})
 
 
-def test_a_rollback_that_cannot_return_to_its_shard_count_says_how_to(monkeypatch):
+def test_rollback_that_cannot_restore_its_shard_count_suggests_a_fix(monkeypatch):
     job = Job(ManualClock(), shards=3)
     monkeypatch.setattr(rollback, "reshard", Mock(side_effect=[None, StoreError("full")]))
     with rollback._layout_for(Mock(job=job), replace(make_manifest(1), aligned=False), NO_REPORTER):

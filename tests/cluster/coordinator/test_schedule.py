@@ -22,7 +22,7 @@ def due_at(every_s: float, polls: list[float]) -> list[float]:
 
 
 @given(jitter=st.lists(st.floats(-0.15, 0.15), min_size=1, max_size=60))
-def test_polls_as_far_apart_as_the_interval_are_all_due(jitter: list[float]) -> None:
+def test_every_poll_is_due_if_polls_are_one_interval_apart(jitter: list[float]) -> None:
     polls = [1.0 + i + late for i, late in enumerate(jitter)]
     assert due_at(1.0, polls) == polls
 
@@ -30,7 +30,7 @@ def test_polls_as_far_apart_as_the_interval_are_all_due(jitter: list[float]) -> 
 @given(
     every=st.floats(1.0, 20.0), jitter=st.lists(st.floats(-0.15, 0.15), min_size=50, max_size=200)
 )
-def test_it_is_due_as_often_as_asked_for(every: float, jitter: list[float]) -> None:
+def test_schedule_is_due_at_the_requested_rate(every: float, jitter: list[float]) -> None:
     polls = [1.0 + i + late for i, late in enumerate(jitter)]
     assert abs(len(due_at(every, polls)) - len(polls) / every) <= 2
 
@@ -39,7 +39,7 @@ def test_it_is_due_as_often_as_asked_for(every: float, jitter: list[float]) -> N
     every=st.floats(0.1, 10.0),
     gaps=st.lists(st.sampled_from([0.01, 0.1, 1.0, 5.0, 100.0]), max_size=100),
 )
-def test_what_was_late_is_not_caught_up_on_in_a_burst(every: float, gaps: list[float]) -> None:
+def test_missed_ticks_do_not_cause_a_burst(every: float, gaps: list[float]) -> None:
     polls = [0.0]
     for gap in gaps:
         polls.append(polls[-1] + gap)
@@ -48,7 +48,7 @@ def test_what_was_late_is_not_caught_up_on_in_a_burst(every: float, gaps: list[f
 
 
 @pytest.mark.parametrize("every", [0.0, 0.001])
-def test_an_interval_below_that_of_the_polls_is_due_at_each(every: float) -> None:
+def test_every_poll_is_due_if_the_interval_is_shorter_than_the_poll_gap(every: float) -> None:
     polls = [i / 7 for i in range(1, 50)]
     assert due_at(every, polls) == polls
 
@@ -64,7 +64,7 @@ def test_an_interval_below_that_of_the_polls_is_due_at_each(every: float) -> Non
         (list(range(100, 117)), [100, 105, 115]),
     ],
 )
-def test_a_poll_counts_if_the_next_would_be_further_from_the_due_time(polls, due):
+def test_poll_closest_to_the_due_time_is_due(polls, due):
     assert due_at(10.0, polls) == due
 
 
@@ -92,7 +92,7 @@ def test_checkpoints_follow_their_interval_unless_they_are_not_worth_saving(
     assert np.diff(attempts.times_s) == pytest.approx([delay_s] * 3, rel=0.02)
 
 
-def test_the_lease_is_renewed_every_five_seconds_until_another_coordinator_has_it(scheduler):
+def test_lease_is_renewed_every_five_seconds_until_it_is_taken_over(scheduler):
     job = Job(scheduler)
     attempts = job.store.check = Attempts(scheduler)
     running(job, "renew", None, 11.0)
@@ -140,9 +140,7 @@ def test_versions_follow_the_sync_interval_but_leave_half_of_it_to_training(
 
 
 @pytest.mark.parametrize(("after_s", "delay_s"), [(1.9, 4), (2.1, 6.1), (3.5, 7.5)])
-def test_a_checkpoint_in_the_second_half_of_the_interval_replaces_the_next_version(
-    scheduler, after_s, delay_s
-):
+def test_checkpoint_late_in_the_interval_replaces_the_next_version(scheduler, after_s, delay_s):
     job = Job(scheduler)
     job.plan.serve.sync_interval_s, seals = 4.0, Seals(job)
     running(job, "seal", seals, 4 + after_s)

@@ -65,7 +65,7 @@ def test_a_large_rollback_avoids_every_damaged_file(started):
     world.finish_and_check()
 
 
-def test_a_large_rollback_fails_cleanly_if_its_last_copy_is_damaged_meanwhile(started, monkeypatch):
+def test_large_rollback_fails_cleanly_if_its_last_copy_becomes_corrupt(started, monkeypatch):
     world = started(rollback_bytes=0)
     target = checkpoint_at(world, 10)
     with_bases(world, 20)
@@ -89,7 +89,7 @@ def test_a_shard_is_restored_although_two_base_snapshots_are_damaged(started):
     assert world.target.failover(0).positions == {"p": 30}
 
 
-def test_a_job_starts_from_an_older_checkpoint_if_the_next_older_is_damaged_too(started):
+def test_job_start_falls_back_past_several_corrupt_checkpoints(started):
     world = started()
     _, second, third = (checkpoint_at(world, offset) for offset in (10, 20, 30))
     world.coordinator.stop()
@@ -189,7 +189,7 @@ def test_an_operation_gives_up_after_a_minute_without_a_leader(started):
     assert not world.has_barrier()
 
 
-def test_a_stop_saves_what_it_can_if_a_shard_never_returns(started):
+def test_stop_saves_the_remaining_shards_if_one_never_returns(started):
     world = started()
     checkpoint_at(world, 10)
     world.train_to(20)
@@ -252,7 +252,7 @@ def test_supervision_reports_each_series_of_failures_once_and_continues(
 
 
 @pytest.mark.parametrize(("standbys", "seconds"), [(0, 3.0), (1, 1.0)])
-def test_a_suspected_leader_has_less_time_if_a_standby_can_take_over(started, standbys, seconds):
+def test_suspected_leader_has_a_shorter_timeout_if_a_standby_exists(started, standbys, seconds):
     world = started(shards=1, standbys=standbys)
     world.coordinator.supervisor.suspect([0])
     world.scheduler.sleep(2.0)
@@ -290,7 +290,7 @@ def test_a_hanging_worker_keeps_its_partitions_for_ten_seconds(started):
     assert logged(world, "active workers: 0 of 2 (the others are down)") == 1
 
 
-def test_a_commit_that_may_have_failed_is_repeated_although_nothing_changed(started):
+def test_commit_with_an_unknown_outcome_is_retried_even_without_changes(started):
     world = started()
     checkpoint_at(world, 10)
     checkpoints, store = world.coordinator.checkpoints, world.cluster.store
@@ -301,7 +301,7 @@ def test_a_commit_that_may_have_failed_is_repeated_although_nothing_changed(star
     assert [checkpoints.commit() is None for _ in range(2)] == [False, True]
 
 
-def test_an_election_that_fails_is_reported_once_and_repeated(started):
+def test_failed_election_is_reported_once_and_retried(started):
     world = started(shards=1)
     world.cluster.store.is_full = True
     world.coordinator.leadership.ensure(0)
@@ -312,7 +312,7 @@ def test_an_election_that_fails_is_reported_once_and_repeated(started):
     assert world.coordinator.leadership.errors == {}
 
 
-def test_a_standby_is_told_only_once_whom_to_follow(started):
+def test_standby_receives_the_follow_command_only_once(started):
     world, calls = started(shards=1, standbys=1), []
     world.scheduler.sleep(3.0)
     world.cluster.network.observers.append(lambda name, *_: calls.append(name))

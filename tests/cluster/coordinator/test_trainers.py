@@ -64,7 +64,7 @@ def elsewhere() -> LeaseHolder:
     return replace(here(), host="ml-7", boot="another", namespace="another")
 
 
-def test_a_process_of_this_machine_that_dies_is_missed_at_the_next_look(location: Location) -> None:
+def test_death_of_a_local_trainer_is_detected_at_the_next_poll(location: Location) -> None:
     clock = ManualClock(1_000_000_000)
     signs = TrainerLeaseMonitor("candidate", location, clock)
     taken(location, clock, here())
@@ -75,7 +75,9 @@ def test_a_process_of_this_machine_that_dies_is_missed_at_the_next_look(location
 
 
 @pytest.mark.parametrize("every_s", RENEWALS_S)
-def test_a_job_elsewhere_is_judged_by_no_clock_but_ours(location: Location, every_s: float) -> None:
+def test_remote_trainer_liveness_uses_only_the_local_clock(
+    location: Location, every_s: float
+) -> None:
     """Its clock is an hour behind, then it dies: within seconds it is called silent, and dead once its lease is over."""
     clock, its_clock = ManualClock(7_200_000_000), ManualClock(3_600_000_000)
     lease = taken(location, its_clock, elsewhere())
@@ -97,7 +99,7 @@ def test_a_job_elsewhere_is_judged_by_no_clock_but_ours(location: Location, ever
     assert states["vanished"] <= LEASE_S + 1.0
 
 
-def test_one_that_ended_in_order_says_when(location: Location) -> None:
+def test_cleanly_stopped_trainer_reports_its_end_time(location: Location) -> None:
     clock = ManualClock(1_000_000_000)
     lease = taken(location, clock, elsewhere())
     clock.advance_s(3.0)
@@ -106,7 +108,7 @@ def test_one_that_ended_in_order_says_when(location: Location) -> None:
     assert (found.state, found.ended_us) == ("ended", clock.now_us())
 
 
-def test_a_coordinator_that_a_cluster_replaces_is_given_time_for_it(location: Location) -> None:
+def test_coordinator_being_replaced_by_the_cluster_gets_a_grace_period(location: Location) -> None:
     clock = ManualClock(1_000_000_000)
     signs = TrainerLeaseMonitor("candidate", location, clock)
     taken(location, clock, dead(here(is_replaced=True)))
@@ -117,7 +119,7 @@ def test_a_coordinator_that_a_cluster_replaces_is_given_time_for_it(location: Lo
     assert signs.look().state == "alive"
 
 
-def test_a_store_without_a_lease_says_nothing(location: Location) -> None:
+def test_trainer_state_is_unknown_without_a_lease(location: Location) -> None:
     assert TrainerLeaseMonitor("candidate", location, ManualClock(0)).look().state == "unknown"
 
 
@@ -180,9 +182,7 @@ def test_the_silence_of_a_job_on_this_machine_counts_from_its_last_renewal(
     assert (found.state, found.silent_s) == (state, max(ago_s, 0))
 
 
-def test_a_trainer_is_polled_every_second_for_as_long_as_its_model_is_served(
-    scheduler, monkeypatch
-):
+def test_trainer_is_polled_every_second_while_its_model_is_served(scheduler, monkeypatch):
     attempts = Attempts(scheduler, StoreUnavailableError("down"))
     monkeypatch.setattr(trainers, "open_location", attempts)
     monitor = Trainers(scheduler, Event())
@@ -246,9 +246,7 @@ def test_a_challenger_is_scored_by_the_metrics_in_its_newest_checkpoint(location
         (1, {"parts": 2}, "serve.parts: 1"),
     ],
 )
-def test_a_job_that_cannot_serve_its_stored_challengers_says_why_and_keeps_them_stored(
-    replicas, serve, why
-):
+def test_unservable_stored_challengers_are_reported_and_kept(replicas, serve, why):
     job, stored = Job(ManualClock()), ServingRecord(1, sources=(ModelSource("other", ""),))
     job.fleet.replicas, job.store.serving, job.store.keep_serving = replicas, lambda: stored, Mock()
     vars(job.plan.serve).update(serve)
@@ -283,7 +281,7 @@ def test_an_unchanged_serving_record_is_written_only_after_a_failed_write():
         ({}, "the other", True, None),
     ],
 )
-def test_a_challenger_needs_its_own_store_and_columns_that_requests_can_lack(
+def test_challenger_needs_its_own_store_and_no_new_required_columns(
     monkeypatch, columns, store, new_columns, why
 ):
     job = Job(ManualClock())
@@ -312,9 +310,7 @@ def test_a_challenger_needs_its_own_store_and_columns_that_requests_can_lack(
         ("silent", "check that its job"),
     ],
 )
-def test_a_challenger_that_lags_on_a_live_replica_is_rejected_with_advice_for_its_job(
-    state, advice
-):
+def test_challenger_lagging_on_a_live_replica_is_rejected_with_advice(state, advice):
     job = Job(ManualClock())
     statuses = (
         ModelStatus("job", True, 0.0, 9_000_000, 0, 0),

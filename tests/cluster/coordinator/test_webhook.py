@@ -37,7 +37,7 @@ def serve(codes: list[int], took: list[object]) -> HTTPServer:
     return server
 
 
-def test_an_event_is_told_again_until_it_is_taken(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_event_is_resent_until_accepted(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(webhook, "_PAUSES_S", (0.0, 0.0, 0.0))
     took: list[object] = []
     server = serve([500, 429], took)
@@ -50,7 +50,7 @@ def test_an_event_is_told_again_until_it_is_taken(monkeypatch: pytest.MonkeyPatc
     assert took == [(f"/{SECRET}", {"event": "held"}), (f"/{SECRET}", {"event": "released"})]
 
 
-def test_a_server_that_rejects_is_named_without_its_secret(
+def test_rejecting_server_is_reported_without_its_secret(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setattr(webhook, "_PAUSES_S", (0.0,))

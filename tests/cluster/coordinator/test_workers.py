@@ -26,7 +26,7 @@ def until_owners_are(world: World, workers: set[int]) -> None:
     world.until(lambda: set(owners(world).values()) == workers, f"{workers} own the partitions")
 
 
-def test_partitions_of_a_dead_worker_move_and_some_come_back(
+def test_partitions_of_a_dead_worker_are_reassigned_and_later_rebalanced(
     make_world: Callable[..., World],
 ) -> None:
     world = make_world(workers=2, lengths=dict.fromkeys("pqrs", 100))
@@ -44,7 +44,7 @@ def test_partitions_of_a_dead_worker_move_and_some_come_back(
     world.finish_and_check()
 
 
-def test_a_worker_that_runs_other_code_gets_no_partitions(
+def test_worker_with_mismatched_code_gets_no_partitions(
     make_world: Callable[..., World], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     world = make_world(workers=2)
@@ -65,7 +65,7 @@ def test_a_worker_that_runs_other_code_gets_no_partitions(
     world.finish_and_check()
 
 
-def test_a_job_whose_shards_run_other_code_does_not_start(
+def test_job_does_not_start_if_shards_run_mismatched_code(
     make_world: Callable[..., World], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     world = make_world(workers=0)

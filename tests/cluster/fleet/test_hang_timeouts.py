@@ -11,7 +11,7 @@ from trilith.cluster.fleet.ray.watch import HangTimeout
 HUNG_S = 5.0
 
 
-def test_a_process_that_hangs_again_and_again_is_given_longer_until_it_has_been_calm() -> None:
+def test_hang_timeout_grows_with_repeated_hangs_and_resets_when_stable() -> None:
     timeout, now_s, given = HangTimeout(), 1_000.0, []
     for _ in range(6):
         given.append(timeout.seconds(HUNG_S, now_s))
@@ -21,7 +21,7 @@ def test_a_process_that_hangs_again_and_again_is_given_longer_until_it_has_been_
     assert timeout.seconds(HUNG_S, now_s + 121.0) == HUNG_S
 
 
-def test_one_of_several_that_are_silent_is_given_longer() -> None:
+def test_hang_timeout_grows_with_the_number_of_unresponsive_processes() -> None:
     timeout = HangTimeout()
     assert [timeout.seconds(HUNG_S, 0.0, silent) for silent in (0, 1, 3, 99)] == [
         HUNG_S,

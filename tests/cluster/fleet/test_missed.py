@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 
 
 @pytest.mark.system
-def test_a_coordinator_that_takes_over_misses_who_is_not_there_and_says_why() -> None:
+def test_new_coordinator_reports_missing_processes_with_the_cause() -> None:
     def make() -> ActorHandle:
         raise ValueError("ml-2 is gone, which has the job's streams")
 

@@ -96,7 +96,7 @@ def test_a_snapshot_has_all_shards_at_one_position(job: RunningCounts) -> None:
         job.target.create_snapshot("first")
 
 
-def test_the_status_page_knows_all_processes(job: RunningCounts) -> None:
+def test_status_page_lists_all_processes(job: RunningCounts) -> None:
     def reported() -> dict[str, Any]:
         with urllib.request.urlopen(f"{job.page_url}/status.json", timeout=TIMEOUT_S) as response:
             found: dict[str, Any] = json.load(response)
@@ -122,7 +122,7 @@ def test_the_status_page_knows_all_processes(job: RunningCounts) -> None:
     )
 
 
-def test_while_training_is_paused_nothing_is_learned(job: RunningCounts) -> None:
+def test_model_does_not_change_while_training_is_paused(job: RunningCounts) -> None:
     job.target.pause("training")
     before = job.target.create_snapshot("paused")
     after = job.target.create_snapshot("paused-still")  # though nothing happened in between
@@ -135,7 +135,7 @@ def test_while_training_is_paused_nothing_is_learned(job: RunningCounts) -> None
     job.learn()
 
 
-def test_while_publishing_is_paused_replicas_stay_where_they_are(job: RunningCounts) -> None:
+def test_replicas_keep_their_version_while_publishing_is_paused(job: RunningCounts) -> None:
     def served() -> int:
         [replica] = job.target.status().replicas
         return min(replica.epochs) if replica.ready else 0
@@ -158,7 +158,7 @@ def test_while_publishing_is_paused_replicas_stay_where_they_are(job: RunningCou
     job.until("the replica has caught up", lambda: served() >= sealed)
 
 
-def test_a_rollback_forgets_what_came_after_and_leaves_out_what_is_told(
+def test_rollback_discards_later_updates_and_skips_the_given_ranges(
     job: RunningCounts,
 ) -> None:
     good = job.target.create_snapshot("good")
@@ -183,7 +183,7 @@ def test_a_rollback_forgets_what_came_after_and_leaves_out_what_is_told(
     job.check()
 
 
-def test_a_standby_takes_its_leaders_place(job: RunningCounts) -> None:
+def test_standby_takes_over_from_its_leader(job: RunningCounts) -> None:
     def stands_by() -> bool:
         shards = job.target.status().shards
         return len(shards) == SHARDS and all(shard.standby_epoch is not None for shard in shards)
@@ -198,7 +198,7 @@ def test_a_standby_takes_its_leaders_place(job: RunningCounts) -> None:
     job.until("the old leader stands by", stands_by)
 
 
-def test_a_job_goes_on_with_other_shards(job: RunningCounts) -> None:
+def test_job_continues_after_resharding(job: RunningCounts) -> None:
     def served_by() -> int:
         [replica] = job.target.status().replicas
         return len(replica.epochs)
@@ -292,7 +292,7 @@ def test_scaling_fails_no_request_and_frees_resources(job: RunningCounts, reques
 
 
 @pytest.mark.more
-def test_a_restarted_coordinator_keeps_the_size_and_undoes_unfinished_scaling(
+def test_restarted_coordinator_keeps_the_size_and_undoes_partial_scaling(
     shared_job: SharedJob, request
 ) -> None:
     if request.node.callspec.params["shared_job"] == "local":
@@ -318,7 +318,9 @@ def test_a_restarted_coordinator_keeps_the_size_and_undoes_unfinished_scaling(
     job.check(target.create_snapshot("restarted"))
 
 
-def test_another_jobs_model_takes_over_and_gives_back(job: RunningCounts, tmp_path: Path) -> None:
+def test_model_of_another_job_can_be_promoted_and_demoted(
+    job: RunningCounts, tmp_path: Path
+) -> None:
     """What a replica needs of it reaches replicas anywhere."""
     other = write_job(tmp_path, job="other", source={"format": "synthetic", "records": 500})
     with LocalRun(resolve(load_job(other)), clock=SystemClock(), serve=False) as run:
@@ -336,7 +338,7 @@ def test_another_jobs_model_takes_over_and_gives_back(job: RunningCounts, tmp_pa
     assert [model.name for model in job.target.remove_model("other")] == ["counts"]
 
 
-def test_tables_rows_and_slots_can_be_looked_at(job: RunningCounts) -> None:
+def test_tables_rows_and_slots_can_be_inspected(job: RunningCounts) -> None:
     target = job.target
     target.pause("training")
     point = target.create_snapshot("looked-at")
@@ -355,7 +357,7 @@ def test_tables_rows_and_slots_can_be_looked_at(job: RunningCounts) -> None:
     assert target.expire(dry_run=True) == target.expire() == {table.name: 0}
 
 
-def test_status_tells_of_every_part(job: RunningCounts) -> None:
+def test_status_covers_every_component(job: RunningCounts) -> None:
     status = job.target.status()
     assert (status.job, status.state, len(status.shards)) == ("counts", "training", SHARDS)
     assert status.examples_per_s > 0
@@ -368,7 +370,9 @@ def test_status_tells_of_every_part(job: RunningCounts) -> None:
     )
 
 
-def test_what_cannot_be_is_rejected(job: RunningCounts, request: pytest.FixtureRequest) -> None:
+def test_invalid_operations_are_rejected(
+    job: RunningCounts, request: pytest.FixtureRequest
+) -> None:
     target = job.target
     if request.node.callspec.params["shared_job"] == "ray":
         for dry_run in (True, False):
@@ -387,7 +391,7 @@ def test_what_cannot_be_is_rejected(job: RunningCounts, request: pytest.FixtureR
     assert target.prune(dry_run=True).dry_run
 
 
-def test_a_stop_saves_all_and_either_fleet_goes_on_from_there(
+def test_stop_saves_everything_and_either_fleet_can_resume(
     shared_job: SharedJob, request: pytest.FixtureRequest
 ) -> None:
     """It also shows that the earlier tests on this job have lost nothing, and counted nothing twice."""

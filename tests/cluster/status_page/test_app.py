@@ -59,7 +59,7 @@ def get(port: int, path: str, **headers: str) -> tuple[int, str]:
     return response.status, text
 
 
-def test_the_course_comes_once_and_then_what_is_new() -> None:
+def test_status_returns_the_full_history_and_then_only_new_points() -> None:
     with served() as port:
         whole = json.loads(get(port, "/status.json")[1])
         times = whole["history"]["at_s"]
@@ -70,7 +70,7 @@ def test_the_course_comes_once_and_then_what_is_new() -> None:
         assert get(port, "/nothing")[0] == 404
 
 
-def test_a_page_from_elsewhere_cannot_read_it_through_a_name_of_its_own() -> None:
+def test_request_with_a_foreign_host_header_is_rejected() -> None:
     with served() as port:
         assert get(port, "/status.json", Host=f"localhost:{port}")[0] == 200
         assert get(port, "/status.json", Host=f"[::1]:{port}")[0] == 200
@@ -78,7 +78,7 @@ def test_a_page_from_elsewhere_cannot_read_it_through_a_name_of_its_own() -> Non
         assert (status, "localhost" in text) == (403, True)
 
 
-def test_with_tokens_nothing_is_told_without_one() -> None:
+def test_status_requires_a_token_if_tokens_are_configured() -> None:
     password = base64.b64encode(f"anybody:{TOKEN}".encode()).decode()
     with served(token=TOKEN) as port:
         for path in ("/", "/status.json", "/metrics", "/grafana.json"):
@@ -90,7 +90,7 @@ def test_with_tokens_nothing_is_told_without_one() -> None:
             assert get(port, path, Authorization=f"Basic {password}", Host="ml-1:80")[0] == 200
 
 
-def test_it_can_be_served_over_tls(tmp_path: Path) -> None:
+def test_status_page_can_be_served_over_tls(tmp_path: Path) -> None:
     authority = Authority(tmp_path)
     with served(tls=Tls(*authority.sign("server"))) as port:
         trusted = ssl.create_default_context(cafile=str(authority.cert))

@@ -20,7 +20,7 @@ FOUND = st.lists(st.tuples(st.sampled_from(get_args(Kind)), st.sampled_from(LEVE
 
 
 @given(FOUND)
-def test_each_problem_is_told_once_after_its_cause_and_with_it(
+def test_each_problem_is_listed_once_after_its_cause_and_names_it(
     found: list[tuple[Kind, Level]],
 ) -> None:
     problems = [
@@ -45,7 +45,7 @@ def test_each_problem_is_told_once_after_its_cause_and_with_it(
     assert roots == sorted(roots)
 
 
-def test_nothing_is_its_own_cause() -> None:
+def test_no_problem_is_its_own_cause() -> None:
     for kind in CAUSES:
         reached, left = set[str](), list(CAUSES[kind])
         while left:
@@ -57,7 +57,7 @@ def test_nothing_is_its_own_cause() -> None:
     assert set(chain(CAUSES, *CAUSES.values())) <= set(get_args(Kind))
 
 
-def test_a_hung_leader_is_the_cause_of_old_weights_and_of_learning_that_stands_still() -> None:
+def test_hung_leader_is_the_cause_of_stale_weights_and_stalled_training() -> None:
     stalled = [replace(worker, stalled_s=12.0, stalled_at="push") for worker in WELL.workers]
     old = [
         replace(replica, status=replace(replica.status, age_s=12.0)) for replica in WELL.replicas
@@ -73,7 +73,7 @@ def test_a_hung_leader_is_the_cause_of_old_weights_and_of_learning_that_stands_s
     assert {problem.cause for problem in others} == {cause.text}
 
 
-def test_old_weights_are_no_news_where_somebody_holds_them() -> None:
+def test_stale_weights_are_not_reported_during_a_pause_or_hold() -> None:
     old = [
         replace(replica, status=replace(replica.status, age_s=90.0)) for replica in WELL.replicas
     ]
@@ -82,7 +82,7 @@ def test_old_weights_are_no_news_where_somebody_holds_them() -> None:
         assert [problem.kind for problem in problems_of(job)] in (["paused"], ["guard"])
 
 
-def test_a_replica_that_cannot_follow_a_hung_leader_does_not_blame_another_replica() -> None:
+def test_replica_stuck_on_a_hung_leader_does_not_blame_another_replica() -> None:
     """As where a machine stands still that has both."""
     behind = replace(WELL.replicas[0].status, last_error="shard 1 does not answer")
     away = {"shard-1.0": "no answer for 3 s", "replica-2": "no answer for 3 s"}
@@ -93,7 +93,7 @@ def test_a_replica_that_cannot_follow_a_hung_leader_does_not_blame_another_repli
     assert "shard-1.0" in causes["Replica 0: shard 1 does not answer"]
 
 
-def test_who_has_no_part_in_old_weights_is_not_their_cause() -> None:
+def test_unrelated_processes_are_not_blamed_for_stale_weights() -> None:
     old = [
         replace(replica, status=replace(replica.status, age_s=12.0)) for replica in WELL.replicas
     ]

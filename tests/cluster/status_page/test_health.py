@@ -27,12 +27,12 @@ if TYPE_CHECKING:
 WELL = job_at(900.0, default_rng(1))
 
 
-def test_of_a_job_that_is_well_there_is_nothing_to_say() -> None:
+def test_healthy_job_has_no_problems() -> None:
     job, _, _ = half_an_hour()
     assert problems_of(job) == []
 
 
-def test_the_worst_comes_first() -> None:
+def test_problems_are_sorted_by_severity() -> None:
     job, _, _ = in_trouble()
     found = problems_of(job)
     assert [problem.level for problem in found] == ["bad", "bad", "warning", "warning"]
@@ -40,7 +40,7 @@ def test_the_worst_comes_first() -> None:
     assert "model version 6,810" in found[0].advice
 
 
-def test_an_alarm_shows_three_reasons_and_the_versions_that_replicas_report() -> None:
+def test_alarm_shows_three_reasons_and_the_replica_versions() -> None:
     def alarm(epoch, **reported):
         models = ModelsReport(1, "new", (ModelStatus("new", True, 0.0, 0, 0, 0, **reported),))
         promoted = [ServedModel("new", "live", 1.0, 3, 3, None, None, 0)]
@@ -130,14 +130,14 @@ def with_workers(job: JobSnapshot, **changes: Any) -> JobSnapshot:
         ),
     ],
 )
-def test_each_trouble_has_a_sentence(
+def test_each_problem_has_a_message(
     change: Callable[[JobSnapshot], JobSnapshot], text: str
 ) -> None:
     [problem] = problems_of(change(WELL))
     assert text in problem.text
 
 
-def test_a_standby_that_cannot_follow_says_why() -> None:
+def test_standby_that_cannot_follow_reports_the_reason() -> None:
     alone = [replace(shard, standby_epoch=None) for shard in WELL.status.shards]
     job = replace(WELL, status=replace(WELL.status, shards=alone))
     [problem] = problems_of(job)
@@ -146,7 +146,7 @@ def test_a_standby_that_cannot_follow_says_why() -> None:
     assert problem.advice == "the standby cannot follow its leader: a base is damaged"
 
 
-def test_a_replica_that_is_not_ready_says_why() -> None:
+def test_unready_replica_reports_the_reason() -> None:
     fault = "shard 1 at ml-2:9000 does not answer"
     idle = [
         replace(replica, status=replace(replica.status, ready=False, last_error=fault))
@@ -158,12 +158,12 @@ def test_a_replica_that_is_not_ready_says_why() -> None:
     assert problem.advice == f"the other replicas are serving; {fault}"
 
 
-def test_a_window_may_be_off_by_luck() -> None:
+def test_miscalibration_within_sampling_noise_is_not_reported() -> None:
     status = replace(WELL.status, metrics={"window_calibration": 1.31})
     assert problems_of(replace(WELL, status=status, window_positives=100.0)) == []
 
 
-def test_requests_that_fail_are_told_of_and_those_that_are_wrong_are_not() -> None:
+def test_failed_requests_are_reported_but_invalid_requests_are_not() -> None:
     def requested(**by_code: int) -> JobSnapshot:
         return replace(WELL, lately=RequestCounts(by_code))
 
@@ -174,7 +174,7 @@ def test_requests_that_fail_are_told_of_and_those_that_are_wrong_are_not() -> No
     assert "add more" in problem.advice
 
 
-def test_what_users_get_may_be_old_while_nothing_is_learned() -> None:
+def test_stale_weights_are_not_a_problem_without_new_training() -> None:
     finished = stale(replace(WELL, status=replace(WELL.status, state="finished")))
     assert problems_of(finished) == []
     sealed = [replace(shard, epoch=shard.epoch + 1) for shard in WELL.status.shards]
@@ -182,7 +182,7 @@ def test_what_users_get_may_be_old_while_nothing_is_learned() -> None:
     assert "42 s old" in problem.text
 
 
-def test_a_job_that_learns_history_needs_its_shards_as_well() -> None:
+def test_job_catching_up_on_history_still_reports_leaderless_shards() -> None:
     """What users get is as old as that history meanwhile, which is no fault."""
     state = str(HistoryProgress(0.63, 240.0))
     assert problems_of(stale(replace(WELL, status=replace(WELL.status, state=state)))) == []
@@ -217,7 +217,7 @@ NEW = Trainer("new", "s3://models/new", "alive", "ml-7", 4711, 900.0, 1_700_000_
         ("unknown", "warning", "store s3://models/new cannot be read"),
     ],
 )
-def test_the_job_behind_the_model_that_answers_has_a_sentence(
+def test_trainer_problems_of_a_served_model_are_reported(
     state: TrainerState, level: Level, text: str
 ) -> None:
     [problem] = problems_of(behind(replace(NEW, state=state)))
@@ -228,12 +228,12 @@ def test_the_job_behind_the_model_that_answers_has_a_sentence(
     assert "challenger new, which serves 5 % of the requests," in problem.text
 
 
-def test_a_promoted_model_whose_stream_is_quiet_is_no_trouble_whatever_its_age() -> None:
+def test_promoted_model_with_an_idle_stream_is_healthy_at_any_age() -> None:
     """Nor is the age of the job's own model, which nobody gets."""
     assert problems_of(stale(behind(NEW))) == []
 
 
-def test_prometheus_is_told_of_whatever_the_page_calls_wrong() -> None:
+def test_every_problem_on_the_page_is_exported_to_prometheus() -> None:
     job = replace(WELL, lately=RequestCounts({"OK": 800, "RESOURCE_EXHAUSTED": 200}))
     families = {family.name: family for family in JobMetrics(lambda: job).collect()}
     reported = {sample.labels["kind"] for sample in families["trilith_job_problem"].samples}

@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from trilith.cluster.status_page.snapshot import JobSnapshot
 
 
-def test_the_last_half_hour_is_kept_in_full_and_the_day_in_means() -> None:
+def test_last_half_hour_is_kept_in_full_and_the_last_day_as_averages() -> None:
     _, history, _ = half_an_hour()
     fine, coarse = history.series(), history.series(coarse=True)
     assert len(fine.at_s) == 900
@@ -32,7 +32,7 @@ def responded(job: JobSnapshot, process: str, calls: int) -> JobSnapshot:
     return replace(job, replicas=[replace(replica, process=process, counts=counts)])
 
 
-def test_a_replica_that_starts_again_counts_from_nothing() -> None:
+def test_restarted_replica_counts_from_zero() -> None:
     history, dice = StatusHistory(), default_rng(3)
     for number, (process, calls) in enumerate([("a", 100), ("a", 160), ("b", 20), ("b", 50)]):
         history.record(responded(job_at(EVERY_S * number, dice), process, calls))
@@ -40,7 +40,7 @@ def test_a_replica_that_starts_again_counts_from_nothing() -> None:
     assert history.latest.requests_per_s == pytest.approx(110 / (3 * EVERY_S))
 
 
-def test_what_was_answered_before_a_coordinator_took_over_is_not_of_now() -> None:
+def test_requests_served_before_a_takeover_do_not_count_as_recent() -> None:
     """Replicas report to it one after another, some after its page has begun."""
     history, job = StatusHistory(), job_at(0.0, default_rng(3))
     history.record(replace(job, replicas=[]))
@@ -49,7 +49,7 @@ def test_what_was_answered_before_a_coordinator_took_over_is_not_of_now() -> Non
     assert history.lately.calls == 40
 
 
-def test_percentiles_are_read_off_the_buckets() -> None:
+def test_percentiles_are_computed_from_histogram_buckets() -> None:
     # A thousand calls that took 1 to 10 ms, evenly.
     took_s = [0.001 + 0.009 * number / 999 for number in range(1_000)]
     by_latency = [0] * (len(LATENCY_BUCKETS_S) + 1)

@@ -39,7 +39,7 @@ def test_drops_are_reported_while_they_happen_or_are_a_notable_share(written, is
         assert problem.advice.startswith("free space")
 
 
-def test_the_advice_is_for_the_reason_of_the_current_drops():
+def test_advice_matches_the_cause_of_the_current_drops():
     total = counts(10, {"queue full": 9, "write failed": 1})
     [found] = problems_of(job_with(total, counts(0, {"write failed": 1})))
     assert found.advice.startswith("free space")
@@ -55,7 +55,7 @@ def test_the_joiners_drops_are_reported_but_not_its_duplicates():
 
 
 @pytest.mark.parametrize("old_losses", [0, 10**8])
-def test_the_joiners_drops_are_reported_for_ten_minutes_whatever_came_before(old_losses):
+def test_joiner_drops_are_reported_for_ten_minutes_regardless_of_history(old_losses):
     clock, joined = ManualClock(), JoinCounts(10**9, too_late=old_losses)
     watch, texts = JoinWatch(clock), {}
     for second in range(0, 1_000, 5):
@@ -69,12 +69,12 @@ def test_the_joiners_drops_are_reported_for_ten_minutes_whatever_came_before(old
     assert texts[700].endswith("dropped 3 of 1,200 impressions (unusable: 3)")
 
 
-def test_counts_that_a_failed_commit_took_back_are_no_loss():
+def test_counts_reverted_by_a_failed_commit_are_not_reported_as_lost():
     joining = JoinStatus(JoinCounts(100, too_late=1), earlier=JoinCounts(200, too_late=2))
     assert problems_of(replace(WELL, joining=joining)) == []
 
 
-def test_the_jobs_metrics_have_each_replicas_written_and_dropped_impressions():
+def test_job_metrics_include_written_and_dropped_impressions_per_replica():
     job = job_with(counts(7, {"write failed": 4}), counts(0, {}))
     found = {
         (sample.name.removeprefix("trilith_serving_"), sample.labels.get("reason")): sample.value

@@ -60,7 +60,7 @@ def served(synthetic: tuple[JobSnapshot, StatusHistory, Incidents]) -> Iterator[
         server.close()
 
 
-def test_what_is_in_flight_says_what_it_waits_for(browser: Browser) -> None:
+def test_running_operation_shows_why_it_is_waiting(browser: Browser) -> None:
     job, history, incidents = half_an_hour()
     waiting = Operation("reshard to 3", "room for shard 2", job.status.now_us - 40_000_000, True)
     job = replace(job, status=replace(job.status, operations=(waiting,)))
@@ -70,7 +70,7 @@ def test_what_is_in_flight_says_what_it_waits_for(browser: Browser) -> None:
 
 
 @pytest.mark.parametrize("look", ["light", "dark", "phone"])
-def test_one_look_says_that_all_is_well(browser: Browser, look: Look) -> None:
+def test_page_shows_a_healthy_job_at_a_glance(browser: Browser, look: Look) -> None:
     with served(half_an_hour()) as url, opened(browser, url, look) as page:
         page.get_by_role("heading", name="All is well").wait_for()
         page.locator(".charts canvas").nth(5).wait_for()
@@ -97,7 +97,7 @@ def test_a_feed_shows_its_coverage_waits_and_sources(browser: Browser, look: Loo
         assert page.evaluate("document.documentElement.scrollWidth <= innerWidth")
 
 
-def test_then_it_says_what_is_not(browser: Browser) -> None:
+def test_page_lists_the_problems_of_an_unhealthy_job(browser: Browser) -> None:
     with served(in_trouble()) as url, opened(browser, url) as page:
         page.get_by_role("heading", name="4 problems need attention").wait_for()
         page.locator(".charts canvas").nth(5).wait_for()
@@ -145,13 +145,13 @@ def running(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
         exported(url)
 
 
-def test_a_running_job_exports_what_the_dashboard_asks_for(running: str) -> None:
+def test_running_job_exports_the_metrics_that_the_dashboard_queries(running: str) -> None:
     # There are samples of it only once something is quarantined.
     requested = asked_for(running) - {"trilith_training_quarantined_total"}
     until(lambda: requested <= exported(running), lambda: f"{requested - exported(running)}")
 
 
-def test_the_page_of_a_running_job_is_live(running: str, browser: Browser) -> None:
+def test_page_of_a_running_job_updates_live(running: str, browser: Browser) -> None:
     with opened(browser, running) as page:
         page.locator(".charts canvas").nth(5).wait_for()
         before = page.locator("#about").inner_text()

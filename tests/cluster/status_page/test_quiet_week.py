@@ -37,7 +37,7 @@ NOON_S = 2 * 86_400 + 12 * HOUR_S
 SCRAPED_S = 15
 
 
-def test_nothing_is_wrong_in_a_week_of_a_stream_that_sleeps_at_night() -> None:
+def test_stream_that_is_idle_at_night_causes_no_problems_for_a_week() -> None:
     seen = 0
     for second, job in Week().snapshots():
         assert problems_of(job) == [], second
@@ -46,16 +46,14 @@ def test_nothing_is_wrong_in_a_week_of_a_stream_that_sleeps_at_night() -> None:
 
 
 @pytest.mark.parametrize(("of", "within_s"), [("workers", 6), ("joiner", 6)])
-def test_a_stall_in_it_is_told_within_seconds_and_no_longer_than_it_lasts(
-    of: str, within_s: int
-) -> None:
+def test_stall_is_reported_within_seconds_and_cleared_when_it_ends(of: str, within_s: int) -> None:
     stall = Stall(NOON_S, NOON_S + 120, of)
     reported = [second for second, job in Week(stall).snapshots() if problems_of(job)]
     assert reported == list(range(reported[0], stall.end_s))
     assert reported[0] <= stall.begin_s + within_s
 
 
-def test_rules_ask_for_what_a_job_exports() -> None:
+def test_alert_rules_use_only_exported_metrics() -> None:
     rules = [rule for group in yaml.safe_load(RULES)["groups"] for rule in group["rules"]]
     names = {name for rule in rules for name in re.findall(r"\b(?:trilith_\w+|up)\b", rule["expr"])}
     exported = {family.name for family in JobMetrics(lambda: half_an_hour()[0]).collect()}
@@ -65,9 +63,7 @@ def test_rules_ask_for_what_a_job_exports() -> None:
 
 @pytest.mark.system
 @pytest.mark.parametrize("stall", [None, Stall(NOON_S, NOON_S + 120)])
-def test_prometheus_raises_an_alert_of_a_stall_and_of_nothing_else(
-    stall: Stall | None, tmp_path: Path
-) -> None:
+def test_prometheus_alerts_only_on_a_stall(stall: Stall | None, tmp_path: Path) -> None:
     promtool = shutil.which("promtool")
     if promtool is None:
         pytest.skip("promtool is not installed")

@@ -22,7 +22,7 @@ T = "training"
         (True, [("starting", 2, 0), (T, 2, 900), (T, 2, 910)], [0, 0, 10]),
     ],
 )
-def test_counters_rise_only_by_new_work(is_resumed, readings, exported):
+def test_counters_increase_only_with_new_work(is_resumed, readings, exported):
     first, found = half_an_hour()[0], []
     metrics = JobMetrics(lambda: job)
     for state, generation, count in readings:

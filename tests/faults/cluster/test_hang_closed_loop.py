@@ -78,7 +78,7 @@ class Visitors:
 @pytest.mark.slow
 @pytest.mark.timeout(3_600)
 @pytest.mark.skipif("TRILITH_FAULTS" not in os.environ, reason="TRILITH_FAULTS=1 runs it")
-def test_no_hang_changes_what_is_learned_from_visitors(
+def test_hangs_do_not_change_closed_loop_training(
     cluster: Cluster, tmp_path: Path, record_property: Callable[[str, object], None]
 ) -> None:
     seed = seed_of()

@@ -55,7 +55,7 @@ def share(rng: np.random.Generator) -> list[Blow]:
     [(lambda _: kills(0), 0), (lambda _: kills(1), 1), (hangs, 1)] if ALL else [(share, 1)],
     ids=["kills-0", "kills-1", "hangs"] if ALL else ["share"],
 )
-def test_nothing_is_lost_and_nobody_gets_an_error(
+def test_kills_lose_no_data_and_fail_no_requests(
     cluster: Cluster,
     tmp_path: Path,
     blows: Callable[[np.random.Generator], list[Blow]],

@@ -127,7 +127,7 @@ def assert_nothing_is_left() -> None:
     assert (names_of("counts"), groups_held("counts")) == ([], [])
 
 
-def test_no_call_fails_and_each_event_is_learned_once(tmp_path, serve, ports) -> None:
+def test_no_call_fails_and_each_event_is_trained_on_once(tmp_path, serve, ports) -> None:
     from trilith.cluster.fleet.ray.placement import replica_groups
 
     def write(replicas: int, batch_size: int):
@@ -265,7 +265,7 @@ def fail_to_replace(serve, write) -> None:
     write()
 
 
-def test_what_cannot_take_over_is_rejected_before_anything_is_stopped(serve, write, ports) -> None:
+def test_invalid_replacement_is_rejected_before_anything_is_stopped(serve, write, ports) -> None:
     from trilith.cluster.fleet.ray.replacing import replacement_lock
 
     def rejected(code: int, why: str, *options: str) -> None:
@@ -296,7 +296,9 @@ def test_what_cannot_take_over_is_rejected_before_anything_is_stopped(serve, wri
     assert_nothing_is_left()
 
 
-def test_old_replicas_answer_through_failed_runs_and_killed_drivers(serve, write, ports) -> None:
+def test_old_replicas_keep_serving_through_failed_runs_and_killed_drivers(
+    serve, write, ports
+) -> None:
     from trilith.cluster.fleet.ray.old_replicas import find_replicas
     from trilith.cluster.fleet.ray.replacing import is_being_replaced
 
@@ -334,9 +336,7 @@ def test_old_replicas_answer_through_failed_runs_and_killed_drivers(serve, write
     assert_nothing_is_left()
 
 
-def test_a_start_and_a_stop_end_what_a_failed_run_has_left(
-    cluster, start, serve, write, ports
-) -> None:
+def test_start_and_stop_clean_up_after_a_failed_run(cluster, start, serve, write, ports) -> None:
     write()
     begun(serve(), ports)
     fail_to_replace(serve, write)

@@ -38,7 +38,7 @@ def _has_responded(world: World, more_than: int) -> bool:
 @pytest.mark.slow
 @pytest.mark.timeout(3_600)
 @pytest.mark.skipif("TRILITH_FAULTS" not in os.environ, reason="TRILITH_FAULTS=1 runs it")
-def test_a_cluster_goes_on_while_its_store_is_in_trouble(
+def test_cluster_keeps_running_during_store_faults(
     cluster: Cluster, tmp_path: Path, record_property: Callable[[str, object], None]
 ) -> None:
     seed = seed_of()

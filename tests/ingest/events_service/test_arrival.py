@@ -37,7 +37,7 @@ def times(records: pa.RecordBatch) -> list[int]:
 
 @pytest.mark.parametrize("time", [THEN_US, float(THEN_US), str(THEN_US), THEN.isoformat()])
 @pytest.mark.parametrize("nothing", [None, "", "left out"])
-def test_objects_with_and_without_a_time(time: object, nothing: object) -> None:
+def test_objects_without_a_time_get_the_arrival_time(time: object, nothing: object) -> None:
     other = {"user": 2} if nothing == "left out" else {"user": 2, "event_ts_us": nothing}
     objects: list[dict[str, Any]] = [{"event_ts_us": time, "user": 1}, other, {"click": 1}]
     request = pb.AppendRequest(stream="s", msgpack=msgpack.packb(objects))
@@ -59,7 +59,7 @@ def test_objects_with_and_without_a_time(time: object, nothing: object) -> None:
         pa.array([THEN.replace(tzinfo=None), None], pa.timestamp("s")),
     ],
 )
-def test_columns_that_lack_some_times(column: Any) -> None:
+def test_missing_times_in_a_column_get_the_arrival_time(column: Any) -> None:
     sink = pa.BufferOutputStream()
     batch = pa.record_batch({"event_ts_us": column, "user": pa.array([1, 2])})
     with pa.ipc.new_stream(sink, batch.schema) as stream:
@@ -69,7 +69,7 @@ def test_columns_that_lack_some_times(column: Any) -> None:
 
 
 @pytest.mark.system
-def test_a_record_that_was_given_to_a_client_happened_then_however_late_it_arrives(
+def test_client_timestamps_records_on_append_and_not_on_arrival(
     tmp_path: Path,
 ) -> None:
     with (

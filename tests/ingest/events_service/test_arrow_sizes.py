@@ -65,7 +65,7 @@ def same_view(rows: int) -> Any:
         ),
     ],
 )
-def test_a_small_stream_that_stands_for_gigabytes_is_rejected(
+def test_small_stream_that_expands_to_gigabytes_is_rejected(
     column: Any, compression: str | None, message: str
 ) -> None:
     data = stream(batch_of(pa.array(column)), compression)
@@ -80,7 +80,7 @@ def test_a_small_stream_that_stands_for_gigabytes_is_rejected(
     texts=st.lists(st.one_of(st.none(), st.text(max_size=9)), min_size=1, max_size=30),
     compression=st.sampled_from([None, "lz4", "zstd"]),
 )
-def test_an_honest_stream_is_read_whatever_its_encoding(
+def test_valid_stream_is_read_in_any_encoding(
     texts: list[str | None], compression: str | None
 ) -> None:
     plain = pa.array(texts, pa.string())
@@ -100,7 +100,7 @@ WHOLE = tuple(
     data=st.sampled_from(WHOLE),
     changes=st.lists(st.tuples(st.integers(0, 2_000), st.integers(0, 255)), min_size=1, max_size=4),
 )
-def test_a_changed_stream_is_read_or_rejected(data: bytes, changes: list[tuple[int, int]]) -> None:
+def test_mutated_stream_is_read_or_rejected(data: bytes, changes: list[tuple[int, int]]) -> None:
     changed = bytearray(data)
     for at, byte in changes:
         changed[at % len(changed)] = byte

@@ -55,7 +55,7 @@ def test_one_record_many_records_and_columns_can_be_appended(tmp_path: Path) -> 
         assert read(tmp_path / "clicks") == list(range(100))
 
 
-def test_a_service_that_comes_back_gets_everything(tmp_path: Path) -> None:
+def test_restarted_service_receives_all_records(tmp_path: Path) -> None:
     address = f"127.0.0.1:{free_port()}"
     server = EventsServer(tmp_path, address)
     server.start()
@@ -71,7 +71,7 @@ def test_a_service_that_comes_back_gets_everything(tmp_path: Path) -> None:
     assert read(tmp_path / "clicks") == [0, 1]
 
 
-def test_an_answer_that_is_lost_doubles_nothing(
+def test_lost_response_causes_no_duplicates(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     real, calls = EventsService._append, [0]
@@ -92,7 +92,7 @@ def test_an_answer_that_is_lost_doubles_nothing(
     assert read(tmp_path / "clicks") == list(range(5))
 
 
-def test_what_is_given_up_is_told_once_and_the_next_is_sent(tmp_path: Path) -> None:
+def test_dropped_records_are_reported_once_and_later_ones_are_sent(tmp_path: Path) -> None:
     address = f"127.0.0.1:{free_port()}"
     # Quick to give up where nobody is, and patient with a service on a machine that is busy.
     settings: Any = SimpleNamespace(**{**asdict(SenderSettings()), "timeout_s": 2.0})
@@ -110,7 +110,7 @@ def test_what_is_given_up_is_told_once_and_the_next_is_sent(tmp_path: Path) -> N
     assert read(tmp_path / "clicks") == [2]
 
 
-def test_a_request_beyond_the_services_limit_is_not_tried_for_ever(tmp_path: Path) -> None:
+def test_oversized_request_is_not_retried_forever(tmp_path: Path) -> None:
     limits = EventsLimits(max_message_bytes=10_000)
     with EventsServer(tmp_path, limits=limits) as server, EventsClient(server.address) as client:
         client.append("clicks", {"text": "x" * 20_000})
@@ -118,7 +118,7 @@ def test_a_request_beyond_the_services_limit_is_not_tried_for_ever(tmp_path: Pat
             client.flush()
 
 
-def test_whoever_appends_waits_where_too_many_records_do(tmp_path: Path) -> None:
+def test_append_blocks_if_too_many_records_are_pending(tmp_path: Path) -> None:
     settings = SenderSettings(max_waiting=10, timeout_s=0.2)
     client = EventsClient(rejecting(), settings=settings)
     for n in range(10):
@@ -139,19 +139,19 @@ def test_whoever_appends_waits_where_too_many_records_do(tmp_path: Path) -> None
         ({}, "a record has no fields"),
     ],
 )
-def test_a_value_that_no_record_has_is_rejected_at_once(record: Any, message: str) -> None:
+def test_unsupported_value_is_rejected_immediately(record: Any, message: str) -> None:
     with EventsClient(rejecting()) as client, pytest.raises(RecordsError, match=message):
         client.append("clicks", record)
 
 
-def test_whether_a_service_is_there_can_be_asked(tmp_path: Path) -> None:
+def test_client_can_check_service_availability(tmp_path: Path) -> None:
     with EventsServer(tmp_path) as server, EventsClient(server.address) as client:
         assert client.answers(60.0)
     with EventsClient(rejecting()) as client:
         assert not client.answers(0.01)
 
 
-def test_a_wrong_name_and_a_closed_client_are_errors() -> None:
+def test_invalid_stream_name_and_closed_client_are_errors() -> None:
     client = EventsClient(rejecting())
     with pytest.raises(StreamNameError):
         client.append("../x", {"n": 1})

@@ -36,7 +36,7 @@ class NoAnswer(grpc.RpcError):
         return ()
 
 
-def test_records_are_not_given_up_because_their_sender_stood_still() -> None:
+def test_sender_pause_does_not_drop_records() -> None:
     clock, attempts = ManualClock(), 0
 
     def send(_: object, within_s: float) -> AppendResponse:
@@ -55,7 +55,7 @@ def test_records_are_not_given_up_because_their_sender_stood_still() -> None:
     assert attempts == 2
 
 
-def test_a_service_that_hangs_for_two_minutes_costs_no_record(
+def test_two_minute_service_hang_loses_no_records(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(random, "uniform", lambda *_: 0.0)
@@ -74,7 +74,7 @@ def test_a_service_that_hangs_for_two_minutes_costs_no_record(
 
 
 @pytest.mark.parametrize("limit", [None, "max_batch", "max_waiting"])
-def test_records_are_gathered_until_a_flush_or_a_limit_but_the_first_is_not(monkeypatch, limit):
+def test_records_after_the_first_are_buffered_until_a_flush_or_limit(monkeypatch, limit):
     monkeypatch.setattr(sending, "_GATHER_PER_RECORD_S", 3_600.0)
     monkeypatch.setattr(sending, "_LONGEST_GATHER_S", 3_600.0)
     sent = queue.SimpleQueue()
@@ -130,13 +130,13 @@ class Service:
             self._sender.end()
 
 
-def test_batches_that_wait_go_in_one_request_as_far_as_their_columns_are_the_same() -> None:
+def test_pending_batches_with_the_same_columns_share_one_request() -> None:
     service = Service(max_batch=3)
     service.append({"n": [1, 2]}, {"n": [3]}, {"n": [4]}, {"m": [5]}, {"m": [6]})
     assert service.taken == [[0], [1, 2, 3], [4], [5, 6]]
 
 
-def test_a_batch_that_is_rejected_costs_none_that_went_with_it() -> None:
+def test_rejected_batch_does_not_drop_others_in_the_same_request() -> None:
     service = Service()
     with pytest.raises(AppendError, match=r"\b2 records"):
         service.append({"n": [1]}, {"n": [12, 13]}, {"n": [3]})

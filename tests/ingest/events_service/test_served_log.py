@@ -60,7 +60,7 @@ def take(chunks: Iterator[EventChunk], count: int) -> list[int]:
     return found
 
 
-def test_partitions_offsets_and_records_are_those_of_the_folder(
+def test_served_partitions_offsets_and_records_match_the_folder(
     server: EventsServer, tmp_path: Path
 ) -> None:
     """Also where the beginning of the log has been deleted."""
@@ -86,7 +86,7 @@ def test_columns_are_projected_by_the_service(server: EventsServer) -> None:
     assert chunk.columns.to_pydict() == {"text": ["record 1", "record 2"], "absent": [None, None]}
 
 
-def test_a_live_source_goes_on_as_records_come(server: EventsServer) -> None:
+def test_live_source_continues_as_records_arrive(server: EventsServer) -> None:
     source = served(server)
     [partition] = source.partitions()
     chunks = source.read(partition, 0)
@@ -98,7 +98,7 @@ def test_a_live_source_goes_on_as_records_come(server: EventsServer) -> None:
     appending.join()
 
 
-def test_a_reader_outlives_its_service(tmp_path: Path) -> None:
+def test_reader_survives_a_service_restart(tmp_path: Path) -> None:
     """While it is away there is nothing new; nothing is missing, or there twice, once it is back."""
     address = f"127.0.0.1:{free_port()}"
     source, chunks = None, None
@@ -113,7 +113,7 @@ def test_a_reader_outlives_its_service(tmp_path: Path) -> None:
         assert len(source.partitions()) == 1
 
 
-def test_records_that_are_gone_end_the_source_or_are_passed_over(server: EventsServer) -> None:
+def test_deleted_records_end_the_source_or_are_skipped(server: EventsServer) -> None:
     log = server.streams.stream("clicks")
     log.append(numbered(0, 100))
     [old] = served(server).partitions()
@@ -131,7 +131,7 @@ def test_records_that_are_gone_end_the_source_or_are_passed_over(server: EventsS
     assert numbers(found, 50) == list(range(50 + lost, 400))
 
 
-def test_what_a_job_still_needs_stays(server: EventsServer, tmp_path: Path) -> None:
+def test_records_that_a_job_still_needs_are_retained(server: EventsServer, tmp_path: Path) -> None:
     log = server.streams.stream("clicks")
     log.append(numbered(0, 100))
     source = served(server)
@@ -140,7 +140,7 @@ def test_what_a_job_still_needs_stays(server: EventsServer, tmp_path: Path) -> N
     assert committed_offsets(tmp_path / "clicks") == {"job": 40}
 
 
-def test_no_service_and_no_token_are_errors_that_say_so(tmp_path: Path) -> None:
+def test_missing_service_and_missing_token_give_clear_errors(tmp_path: Path) -> None:
     nobody = EventsAddress(f"127.0.0.1:{free_port()}")
     with pytest.raises(SourceError, match="does not respond; check that it is running"):
         ServedLogSource(nobody, "clicks", away_s=0.0)
@@ -163,7 +163,7 @@ def test_a_stream_is_read_under_tls_with_a_token(tmp_path: Path) -> None:
         assert numbers(source.read(source.partitions()[0], 0)) == [0, 1, 2]
 
 
-def test_readers_leave_room_for_appends_and_are_limited(tmp_path: Path) -> None:
+def test_readers_are_limited_to_leave_capacity_for_appends(tmp_path: Path) -> None:
     """A client that takes no records holds its place up to its deadline, and none that appends."""
     limits = EventsLimits(threads=1, readers=1)
     with EventsServer(tmp_path, limits=limits) as server:

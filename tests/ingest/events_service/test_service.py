@@ -81,7 +81,7 @@ def rows(folder: Path) -> list[dict[str, Any]]:
     return [row for chunk in source.read(partition, 0) for row in chunk.columns.to_pylist()]
 
 
-def test_records_mean_the_same_whatever_carries_them(server: EventsServer, tmp_path: Path) -> None:
+def test_records_are_equivalent_in_every_encoding(server: EventsServer, tmp_path: Path) -> None:
     records = [
         {"user": 7, "item": "é", "price": 1.5, "tags": ["a", "b"], "page": {"id": 3}},
         {"user": 8, "item": None, "price": 2.0, "tags": [], "page": {"id": 4}},
@@ -104,7 +104,7 @@ def test_records_mean_the_same_whatever_carries_them(server: EventsServer, tmp_p
     assert rows(tmp_path / "other") == [{"user": 1, "event_ts_us": 5}]
 
 
-def test_a_request_that_is_sent_again_changes_nothing(server: EventsServer, tmp_path: Path) -> None:
+def test_resent_request_is_idempotent(server: EventsServer, tmp_path: Path) -> None:
     for n, is_repeated in ((1, False), (1, True), (2, False), (1, True)):
         response = send(server, arrow=arrow(numbered(n)), producer="one", sequence=n)
         assert response.is_repeated == is_repeated
@@ -141,7 +141,7 @@ WRONG: dict[str, dict[str, Any]] = {
 
 
 @pytest.mark.parametrize("message", WRONG)
-def test_a_wrong_request_is_rejected_with_the_field_and_leaves_nothing(
+def test_invalid_request_is_rejected_with_its_field_and_writes_nothing(
     server: EventsServer, tmp_path: Path, message: str
 ) -> None:
     code, details = rejection(server, **WRONG[message])
@@ -151,7 +151,7 @@ def test_a_wrong_request_is_rejected_with_the_field_and_leaves_nothing(
     assert read(tmp_path / "clicks") == [1]
 
 
-def test_a_wrong_consumer_is_rejected_and_one_may_call_from_many_threads(
+def test_consumer_commits_are_thread_safe_and_invalid_names_are_rejected(
     server: EventsServer, tmp_path: Path
 ) -> None:
     send(server, json_lines=b'{"a": 1}')
@@ -180,7 +180,7 @@ def test_a_wrong_consumer_is_rejected_and_one_may_call_from_many_threads(
     assert [path.name for path in (tmp_path / "clicks" / "consumers").iterdir()] == ["job"]
 
 
-def test_a_reader_gets_each_column_once_and_may_ask_for_so_many(server: EventsServer) -> None:
+def test_requested_columns_are_deduplicated_and_limited_in_number(server: EventsServer) -> None:
     send(server, json_lines=b'{"user": 7, "item": "a"}')
     with grpc.insecure_channel(server.address) as channel:
         stub: Any = pb_grpc.EventsStub(channel)
@@ -239,7 +239,7 @@ def test_overload_is_rejected_with_a_time_to_retry(
         assert first.result().records == 1
 
 
-def test_a_full_disk_is_a_reason_to_retry_later(
+def test_full_disk_is_a_retryable_error(
     server: EventsServer, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     send(server, json_lines=b'{"n": 1}')
@@ -264,7 +264,7 @@ def test_a_stream_of_another_process_is_unavailable(server: EventsServer, tmp_pa
         assert "is already being written by" in details
 
 
-def test_a_token_is_asked_for_and_travels_under_tls(tmp_path: Path) -> None:
+def test_token_is_required_and_sent_over_tls(tmp_path: Path) -> None:
     cert, key = make_certificate(tmp_path)
     with EventsServer(
         tmp_path / "events", tokens=[TokenSource(TOKEN)], tls=Tls(cert, key)
@@ -284,7 +284,7 @@ def test_a_token_is_asked_for_and_travels_under_tls(tmp_path: Path) -> None:
     assert read(tmp_path / "events" / "clicks") == [1]
 
 
-def test_settings_that_let_strangers_in_are_rejected(tmp_path: Path) -> None:
+def test_insecure_settings_are_rejected(tmp_path: Path) -> None:
     with pytest.raises(SpecError, match="set a token"):
         EventsServer(tmp_path, "0.0.0.0:0")
     with pytest.raises(SpecError, match="use the form HOST:PORT"):

@@ -40,7 +40,7 @@ def test_each_label_reads_the_value_in_its_own_way():
 @pytest.mark.parametrize(
     "policy", [("wait",), ("fake_negatives",), ("two_windows", 5), ("drop", 8)]
 )
-def test_a_reward_of_0_is_no_click_and_is_reported_once(policy, tmp_path, caplog):
+def test_reward_of_0_is_not_a_click_and_is_reported_once(policy, tmp_path, caplog):
     spec, sink, rng = JoinSpec((CLICK,), *policy), ListSink(), np.random.default_rng(0)
     sources = ListSource({"a": SHOWN}, rng), ListSource({"a": ACTED}, rng, largest=1)
     with JoinerProcess(JoinPlan(spec, *sources, sink, tmp_path), ManualClock(1 << 50)) as process:

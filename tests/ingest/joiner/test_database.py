@@ -54,7 +54,7 @@ def test_due_rows_are_prefetched_in_blocks_and_lookups_are_not(tmp_path, monkeyp
 
 
 @pytest.mark.parametrize(("is_temporary", "first_mib", "remaps"), [(False, 64, 2), (True, 1, 256)])
-def test_a_map_starts_small_doubles_when_full_and_releases_its_pages_regularly(
+def test_map_starts_small_doubles_when_full_and_releases_pages_regularly(
     tmp_path, is_temporary, first_mib, remaps
 ):
     with closing(Database(tmp_path / "file", is_temporary=is_temporary)) as opened:
@@ -82,7 +82,7 @@ def test_a_map_starts_small_doubles_when_full_and_releases_its_pages_regularly(
         ),
     ],
 )
-def test_each_error_of_the_database_says_what_failed(tmp_path, error, reading, writing):
+def test_each_database_error_describes_the_failure(tmp_path, error, reading, writing):
     with closing(Database(tmp_path / "file")) as opened:
         with pytest.raises(JoinStoreError, match=reading), opened.reading():
             raise error
@@ -108,7 +108,7 @@ def test_parked_rows_are_taken_by_whole_ticks_until_there_are_enough(tmp_path):
 
 
 @pytest.mark.parametrize(("is_temporary", "checks"), [(False, 0), (True, 3)])
-def test_a_scan_checks_the_block_of_every_eighth_key_and_only_in_a_temporary_file(
+def test_scan_checks_every_eighth_key_block_only_in_a_temporary_file(
     tmp_path, monkeypatch, is_temporary, checks
 ):
     keys = [bytes([number]) for number in range(17)]

@@ -149,7 +149,7 @@ def rng(seed, monkeypatch):
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_each_step_writes_and_counts_what_a_dictionary_does(tmp_path, rng, seed):
+def test_each_step_matches_a_dictionary_reference_model(tmp_path, rng, seed):
     spec, restarts = SPECS[seed % 4], 0.3 * (seed // 4 % 2)
     model, steps = Dictionary(spec), traffic(rng)
     with closing(Durable(tmp_path, spec)) as durable:
@@ -170,7 +170,7 @@ def test_each_step_writes_and_counts_what_a_dictionary_does(tmp_path, rng, seed)
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_new_settings_and_reused_keys_lose_and_double_no_impression(tmp_path, rng, seed):
+def test_new_settings_and_reused_keys_lose_and_duplicate_no_impression(tmp_path, rng, seed):
     steps, found = traffic(rng, reuses_keys=seed % 2 == 1), []
     with closing(Durable(tmp_path, SPECS[seed % 4])) as durable:
         while durable.joiner.watermark_us < AFTER_ALL:
@@ -186,7 +186,7 @@ def test_new_settings_and_reused_keys_lose_and_double_no_impression(tmp_path, rn
 
 
 @pytest.mark.parametrize("seed", SEEDS[3:4] + SEEDS[8:24])
-def test_restarts_change_no_count_only_record_and_no_reported_example(tmp_path, rng, seed):
+def test_restarts_do_not_change_count_only_records_or_reported_examples(tmp_path, rng, seed):
     spec = replace(SPECS[seed % 4], tallied=frozenset({"request_id", "item"}))
     steady, steps = Joiner(spec), traffic(rng)
     for rows, _ in steps:
@@ -251,7 +251,7 @@ def test_earlier_settings_do_not_apply_after_all_their_segments_are_deleted(tmp_
 
 
 @pytest.mark.parametrize("is_from_release", [False, True])
-def test_a_longer_remember_accepts_only_impressions_whose_keys_were_not_deleted(
+def test_longer_remember_period_accepts_only_undeleted_impression_keys(
     tmp_path, monkeypatch, is_from_release
 ):
     monkeypatch.setattr(segments, "SEGMENT_ROWS", 1)
@@ -271,7 +271,7 @@ def test_a_longer_remember_accepts_only_impressions_whose_keys_were_not_deleted(
     assert (durable.joiner.counts.too_late, durable.joiner.counts.duplicates) == (2, 3)
 
 
-def test_a_late_impression_that_a_release_accepted_under_longer_windows_is_kept(tmp_path):
+def test_late_impression_accepted_under_earlier_longer_windows_is_kept(tmp_path):
     with closing(Durable(tmp_path, SPECS[1])) as durable:
         durable.step([], 1_000)
         durable.restart(SPECS[0])
@@ -283,7 +283,7 @@ def test_a_late_impression_that_a_release_accepted_under_longer_windows_is_kept(
         assert outcomes(durable.step([], AFTER_ALL)) == [("a", 0, "example")]
 
 
-def test_an_action_that_the_first_example_missed_is_late_if_its_time_matters():
+def test_action_missed_by_the_first_example_is_late_if_its_time_matters():
     joiner = Joiner(replace(SPECS[2], labels=(LabelSpec("click", "click", 60, delay=True),)))
     step(joiner, [record("a", 5)], 40)
     assert step(joiner, [record("a", 35, action="click")], AFTER_ALL).examples is None

@@ -58,7 +58,7 @@ def live_plan(folder, spec, sink):
 
 
 @pytest.mark.parametrize("spec", SPECS, ids=lambda spec: spec.policy)
-def test_examples_and_served_values_survive_gathering_eviction_and_restarts(
+def test_examples_and_served_values_survive_buffering_eviction_and_restarts(
     tmp_path, monkeypatch, spec
 ):
     monkeypatch.setattr(segments, "SEGMENT_ROWS", 150)

@@ -86,7 +86,7 @@ def inputs(clock: ManualClock, *sources: LiveSource) -> JoinInputs:
 
 @pytest.mark.parametrize("error_s", [7_200, 20 * 86_400])
 @pytest.mark.parametrize("wrong", [[0], [50], [99], [0, 50, 51, 98, 99]])
-def test_a_few_times_ahead_do_not_move_the_watermark_but_a_gap_does(
+def test_few_future_times_do_not_move_the_watermark_but_a_gap_does(
     error_s: int, wrong: list[int]
 ) -> None:
     times = [at + error_s * (at in wrong) for at in range(100)]
@@ -102,7 +102,7 @@ def test_a_few_times_ahead_do_not_move_the_watermark_but_a_gap_does(
         join_inputs.close()
 
 
-def test_the_watermark_is_that_of_the_stream_furthest_behind_until_it_is_idle() -> None:
+def test_watermark_follows_the_slowest_stream_until_it_is_idle() -> None:
     clock = ManualClock(1_000 * S)
     first, second = LiveSource({"a": shown(1, 50)}), LiveSource({"b": shown(20)})
     both = inputs(clock, first, second)
@@ -142,7 +142,7 @@ def pass_in_silence(clock: ManualClock, found: JoinInputs, seconds: float) -> No
         )
 
 
-def test_a_pause_of_the_process_ends_no_window() -> None:
+def test_process_pause_closes_no_window() -> None:
     """What was on its way meanwhile comes late by as much, and after records that are newer."""
     clock = ManualClock(1_000 * S)
     views, clicks = LiveSource({"a": shown(100)}), LiveSource({"b": shown(100)})
@@ -166,7 +166,7 @@ def test_a_pause_of_the_process_ends_no_window() -> None:
         both.close()
 
 
-def test_an_idle_partition_that_does_not_answer_holds_windows_open() -> None:
+def test_unresponsive_idle_partition_holds_windows_open() -> None:
     """It may have had a record since, which nobody has seen."""
     clock = ManualClock(1_000 * S)
     views, clicks = LiveSource({"a": shown(100)}), LiveSource({"b": shown(100)})
@@ -213,7 +213,7 @@ def test_closing_ends_the_reader_of_a_stream_whose_writer_has_stopped() -> None:
         source.is_over = True
 
 
-def test_a_clock_that_is_ahead_does_not_end_all_windows() -> None:
+def test_fast_clock_does_not_close_all_windows() -> None:
     clock = ManualClock(100 * S)
     source = LiveSource({"a": shown(50, 60, 4_000_000)})
     join_inputs = inputs(clock, source)
@@ -226,9 +226,7 @@ def test_a_clock_that_is_ahead_does_not_end_all_windows() -> None:
 
 
 @pytest.mark.parametrize("later_s", [0.0, 60.0, 86_400.0])
-def test_a_record_of_the_future_is_none_for_being_read_later(
-    tmp_path: Path, later_s: float
-) -> None:
+def test_future_timestamp_stays_invalid_when_read_later(tmp_path: Path, later_s: float) -> None:
     """Else all windows of what had piled up would end with it."""
     clock = ManualClock(1_000 * S)
     with LogStreams(tmp_path, clock) as streams:
@@ -255,7 +253,7 @@ def test_a_record_of_the_future_is_none_for_being_read_later(
         join_inputs.close()
 
 
-def test_partitions_that_come_later_are_read_too() -> None:
+def test_partitions_added_later_are_read() -> None:
     clock = ManualClock(100 * S)
     source = LiveSource({"a": shown(50)})
     join_inputs = inputs(clock, source)
@@ -276,7 +274,9 @@ def test_partitions_that_come_later_are_read_too() -> None:
 
 
 @pytest.mark.parametrize("restart", [False, True])
-def test_nothing_waits_for_ever_where_nothing_comes(tmp_path: Path, restart: bool) -> None:
+def test_pending_impressions_are_written_when_streams_are_idle(
+    tmp_path: Path, restart: bool
+) -> None:
     clock, sink = ManualClock(1_000 * S), ListSink()
     views, clicks = LiveSource({"0": shown(10, 20)}), LiveSource({"0": []})
     spec = JoinSpec((LabelSpec("click", "click", 60 * S),))
@@ -298,7 +298,7 @@ def test_nothing_waits_for_ever_where_nothing_comes(tmp_path: Path, restart: boo
     process.close()
 
 
-def test_a_restart_soon_after_a_pause_ends_no_window(tmp_path: Path) -> None:
+def test_restart_soon_after_a_pause_closes_no_window(tmp_path: Path) -> None:
     """Whoever could not deliver meanwhile tries again in a moment."""
     clock = ManualClock(1_000 * S)
     views, clicks = LiveSource({"0": shown(100)}), LiveSource({"0": shown(100)})
@@ -319,7 +319,7 @@ def test_a_restart_soon_after_a_pause_ends_no_window(tmp_path: Path) -> None:
         views.is_over = clicks.is_over = True
 
 
-def test_a_joiner_that_is_told_to_stop_saves_what_it_took(tmp_path: Path) -> None:
+def test_stopped_joiner_saves_its_consumed_records(tmp_path: Path) -> None:
     views, clicks = LiveSource({"0": shown(10, 20)}), LiveSource({"0": []})
     spec = JoinSpec((LabelSpec("click", "click", 60 * S),))
     plan = JoinPlan(spec, views, clicks, ListSink(), tmp_path, commit_every_s=1e9)

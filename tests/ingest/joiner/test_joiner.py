@@ -115,7 +115,7 @@ def test_each_impression_gives_one_example_with_the_labels_of_its_windows(
     )
 
 
-def test_an_action_at_the_end_of_its_window_counts_when_the_watermark_is_there() -> None:
+def test_action_at_the_window_end_counts_when_the_watermark_equals_it() -> None:
     joiner = Joiner(JoinSpec((LabelSpec("click", "click", 10),)))
     assert joiner.step(records([Impression("a", 1, 5)]), None, 15).examples is None
     examples = joiner.step(None, records([Action("a", 1, 15, "click")]), 16).examples
@@ -123,7 +123,7 @@ def test_an_action_at_the_end_of_its_window_counts_when_the_watermark_is_there()
 
 
 @given(steps=deliveries(), parts=st.integers(2, 3))
-def test_parts_together_write_what_one_joiner_writes(
+def test_partitioned_joiners_match_a_single_joiner(
     steps: list[list[Impression | Action]], parts: int
 ) -> None:
     spec = SPECS[0]
@@ -133,7 +133,7 @@ def test_parts_together_write_what_one_joiner_writes(
     assert sum(joiner.counts.impressions for joiner, _ in results) == len(split(steps)[0])
 
 
-def test_an_impression_that_comes_after_its_end_is_joined_once_while_it_is_remembered() -> None:
+def test_late_impression_is_joined_once_within_the_remember_period() -> None:
     spec = JoinSpec((LabelSpec("click", "click", 10),), remember_us=100)
     joiner = Joiner(spec)
     late, acted = Impression("a", 1, 5), Action("a", 1, 7, "click")
@@ -150,7 +150,7 @@ def test_an_impression_that_comes_after_its_end_is_joined_once_while_it_is_remem
 
 
 @pytest.mark.parametrize("values", [(5.0, 3.0), (3.0, 5.0)])
-def test_of_actions_at_one_time_the_stream_says_which_is_first_and_last(
+def test_stream_order_breaks_ties_between_simultaneous_actions(
     values: tuple[float, float],
 ) -> None:
     spec = JoinSpec(tuple(LabelSpec(keep, "rate", 30, keep) for keep in ("first", "last")))
@@ -175,7 +175,7 @@ def test_a_chunk_longer_than_all_windows_loses_nothing() -> None:
     assert examples_in(spec, [found, last]) == expected(spec, shown, acted)
 
 
-def test_corrections_stand_where_they_would_have_been_written() -> None:
+def test_corrections_are_interleaved_in_event_time_order() -> None:
     joiner = Joiner(JoinSpec((LabelSpec("click", "click", 100),), "fake_negatives"))
     shown = [Impression(f"r{at}", 0, at) for at in range(0, 100, 10)]
     acted = [Action("r0", 0, 35, "click"), Action("r20", 0, 75, "click")]
@@ -184,7 +184,7 @@ def test_corrections_stand_where_they_would_have_been_written() -> None:
     assert np.flatnonzero(found["corrects"].to_numpy(zero_copy_only=False)).tolist() == [4, 9]
 
 
-def test_a_positive_makes_up_for_the_negative_before_it() -> None:
+def test_positive_corrects_the_earlier_negative() -> None:
     joiner = Joiner(JoinSpec((LabelSpec("click", "click", 100),), "fake_negatives"))
     shown = records([Impression("a", 0, 0), Impression("b", 0, 0)])
     assert shown is not None
@@ -194,7 +194,7 @@ def test_a_positive_makes_up_for_the_negative_before_it() -> None:
     assert found["weight"].to_pylist() == [1.0, 1.0, 1.25, 1.0]
 
 
-def test_features_may_come_go_and_change_their_type() -> None:
+def test_features_can_be_added_removed_and_change_type() -> None:
     joiner = Joiner(JoinSpec((LabelSpec("click", "click", 10),)))
     features: list[dict[str, Any]] = [{"x": [7]}, {"x": ["8"], "y": [0.5]}, {"y": [1]}]
     for at, columns in enumerate(features):
@@ -209,7 +209,7 @@ def test_features_may_come_go_and_change_their_type() -> None:
     ]
 
 
-def test_actions_without_an_impression_are_given_up_and_counted() -> None:
+def test_actions_without_an_impression_are_dropped_and_counted() -> None:
     joiner = Joiner(JoinSpec((LabelSpec("click", "click", 10),), remember_us=100))
     alone = Action("a", 1, 5, "click")
     joiner.step(None, records([alone, alone]), 0)
@@ -245,7 +245,7 @@ def test_records_that_cannot_be_joined_are_counted() -> None:
     assert joiner.counts.unusable_actions == 4
 
 
-def test_many_impressions_are_joined_like_few() -> None:
+def test_join_stays_correct_with_many_impressions() -> None:
     seed = 5
     rng = np.random.default_rng(seed)
     n, spec = 20_000, SPECS[0]
@@ -298,6 +298,6 @@ def expected_quickly(
         (lambda: JoinSpec(LABELS, remember_us=0), "remember must be positive"),
     ],
 )
-def test_settings_that_cannot_work_are_rejected(make: object, advice: str) -> None:
+def test_invalid_settings_are_rejected(make: object, advice: str) -> None:
     with pytest.raises(JoinSpecError, match=advice):
         make()  # type: ignore[operator]

@@ -90,7 +90,7 @@ def test_an_event_time_is_usable_up_to_the_latest_allowed(times, usable):
     ]
 
 
-def test_only_times_after_their_own_limit_are_removed():
+def test_only_times_beyond_the_per_record_limit_are_nulled():
     records = pa.record_batch({"event_ts_us": [4, 5, 6, None]})
     assert without_times_after(records, np.full(4, 5))["event_ts_us"].to_pylist() == [
         4,
@@ -143,7 +143,7 @@ def test_every_outcome_of_an_impression_ends_its_wait():
     assert JoinCounts(impressions=100, **ended).waiting == 69
 
 
-def test_a_time_that_another_partition_has_reached_is_no_outlier():
+def test_time_reached_by_another_partition_is_not_an_outlier():
     day_us, times = 86_400_000_000, np.arange(100) * 1_000
     for reached_us, newest_us in ((day_us, day_us), (day_us - 1, 99_000)):
         recent = RecentTimes()
@@ -153,7 +153,7 @@ def test_a_time_that_another_partition_has_reached_is_no_outlier():
         assert recent.records == 101
 
 
-def test_a_key_is_forgotten_only_after_its_whole_bucket():
+def test_key_is_forgotten_only_when_its_whole_bucket_expires():
     known, keys = WrittenKeys(80), np.arange(3, dtype=np.uint64)
     known.add(keys, np.array([9, 10, 20]))
     for before_us, left in ((9, [1, 1, 1]), (10, [0, 1, 1]), (19, [0, 1, 1]), (25, [0, 0, 1])):
@@ -161,7 +161,7 @@ def test_a_key_is_forgotten_only_after_its_whole_bucket():
         assert known.contains_ever(keys).tolist() == left
 
 
-def test_the_newest_full_segments_leave_memory_until_the_rest_fits(monkeypatch):
+def test_newest_full_segments_are_evicted_until_the_rest_fits(monkeypatch):
     monkeypatch.setattr(segments_module, "SEGMENT_ROWS", 2)
     loaded = []
 
@@ -201,7 +201,7 @@ def test_a_stall_begins_after_five_seconds_in_a_step_or_after_the_timeout():
         assert watch.state.stalled_s == stalled_s
 
 
-def test_recent_counts_reach_back_ten_minutes():
+def test_recent_counts_cover_the_last_ten_minutes():
     clock, counts = ManualClock(), JoinCounts()
     watch = JoinWatch(clock)
     for second in range(700):
@@ -220,7 +220,7 @@ def test_earlier_settings_cover_their_segments_and_times_up_to_their_ends():
     assert [era.covers(segment) for segment in (4, 5, 6)] == [True, False, False]
 
 
-def test_states_of_versions_2_to_4_are_read_and_4_is_written_only_after_reports():
+def test_state_versions_2_to_4_are_read_and_4_is_written_only_after_reports():
     plain, reporting = JoinState(sequence=3), JoinState(counts=JoinCounts(reports=1))
     assert [msgpack.unpackb(state.encode())["version"] for state in (plain, reporting)] == [3, 4]
     assert JoinState.decode(reporting.encode()) == reporting

@@ -99,7 +99,7 @@ def test_memory_holds_a_bounded_table_and_an_address_per_waiting_request(tmp_pat
 
 
 @pytest.mark.parametrize("disorder", [1, 5_000, 500_000])
-def test_a_step_reaches_the_due_time_of_its_last_example(disorder):
+def test_step_advances_the_watermark_to_the_due_time_of_its_last_example(disorder):
     numbers = np.arange(50_000)
     times_us = numbers + np.random.default_rng(0).integers(disorder, size=len(numbers))
     joiner = Joiner(JoinSpec(LABELS))
@@ -123,7 +123,7 @@ def test_only_the_slices_with_wanted_rows_are_read(tmp_path, monkeypatch):
 
 
 @pytest.mark.parametrize("count", [1, 8, 9, 200])
-def test_parked_rows_come_back_whole_whether_or_not_they_are_compressed(tmp_path, count):
+def test_parked_rows_round_trip_with_or_without_compression(tmp_path, count):
     rows = np.zeros(2 * count, ROW)
     rows["low"] = np.random.default_rng(count).integers(1 << 62, size=len(rows))
     with closing(Database(tmp_path / "parked", is_temporary=True)) as database:

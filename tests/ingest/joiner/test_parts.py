@@ -70,7 +70,7 @@ def test_an_action_at_the_time_of_its_impression_counts_and_a_weight_is_kept():
     assert (found["weight"].to_pylist(), joiner.spec.remember_us) == ([3, 12], 3_600_000_000)
 
 
-def test_a_record_without_a_time_column_or_with_an_unreadable_one_has_no_time():
+def test_missing_or_unreadable_time_column_gives_no_event_time():
     assert event_times(pa.record_batch({"request_id": ["r"]}), 9)[1].tolist() == [False]
     records, spec = {"event_ts_us": [5, 5], "at": [{"a": 1}, None]}, EventTimeSpec("at", "s")
     assert with_timestamps(pa.record_batch(records), spec)["at"].cast(pa.int64()).to_pylist() == [
@@ -131,7 +131,7 @@ def keys_of_numbers(numbers):
 
 
 @pytest.mark.parametrize("limit", [None, 45_000, 100_000])
-def test_a_table_grows_by_half_with_a_third_of_it_and_of_its_index_free(monkeypatch, limit):
+def test_table_grows_by_half_and_keeps_a_third_of_rows_and_index_free(monkeypatch, limit):
     monkeypatch.setattr("trilith.ingest.joiner.entries._LOWEST_LIMIT", 1)
     parked = Mock(take=lambda _: (), taken_us=0)
     table, sizes = JoinEntries() if limit is None else JoinEntries(parked, 100 * limit), []
@@ -167,7 +167,7 @@ def saved_impressions(*segments, spec=JoinSpec((CLICK,), "two_windows", 4, 100))
     return saved
 
 
-def test_saved_impressions_come_back_once_with_their_due_times_and_in_their_order():
+def test_saved_impressions_are_restored_once_in_order_with_their_due_times():
     saved = saved_impressions(
         [(1, 0, None)], [(2, 50, 0), (3, 50, 1), (3, 0, None)], [(4, 50, 2), (2, 60, 0)]
     )
@@ -194,7 +194,7 @@ def test_saved_impressions_come_back_once_with_their_due_times_and_in_their_orde
         (99, 0, [1, 0, 3, 2]),
     ],
 )
-def test_a_step_reloads_overdue_segments_and_then_a_limited_number_of_due_or_recent_ones(
+def test_step_reloads_overdue_segments_then_a_few_due_or_recent_ones(
     monkeypatch, overdue_us, due_us, segments
 ):
     monkeypatch.setattr("trilith.ingest.joiner.reloading.ROWS_PER_STEP", 2)
@@ -211,7 +211,7 @@ def test_a_report_without_candidates_counts_as_unmatched_after_thirty_seconds():
         assert (joiner.counts.reports, joiner.counts.reports_unmatched) == (1, unmatched)
 
 
-def test_a_new_partition_is_compared_with_the_others_until_it_has_times_of_its_own():
+def test_new_partition_is_compared_with_others_until_it_has_its_own_times():
     now_us, day_us = 10**15, 86_400_000_000
     ahead = now_us + day_us + np.arange(64)
     assert RecentTimes().newest(ahead[:1], now_us, now_us) == BEFORE_ALL
@@ -219,7 +219,7 @@ def test_a_new_partition_is_compared_with_the_others_until_it_has_times_of_its_o
     assert RecentTimes().newest(ahead, now_us, now_us) == ahead[-1]
 
 
-def test_keys_stay_known_if_the_disk_takes_only_a_part_of_them(monkeypatch, tmp_path):
+def test_keys_stay_known_after_a_partial_disk_write(monkeypatch, tmp_path):
     monkeypatch.setattr("trilith.ingest.joiner.written_keys.SPILLED_KEYS", 2)
 
     class Short(io.FileIO):
@@ -272,7 +272,7 @@ def test_a_folder_of_an_earlier_release_may_have_lost_any_expired_key(tmp_path):
 
 
 @pytest.mark.parametrize(("rows", "is_copied"), [(100, False), (92, False), (90, True)])
-def test_impressions_are_copied_only_if_they_would_keep_a_tenth_more_in_memory(rows, is_copied):
+def test_impressions_are_copied_only_if_they_retain_10_percent_extra_memory(rows, is_copied):
     batch = pa.record_batch({"request_id": np.arange(100), "event_ts_us": np.arange(100)})
     [(_, stored)] = Joiner(JoinSpec((CLICK,))).step(batch[:rows], None, 0).shown
     assert (stored[0].buffers()[1].address != batch[0].buffers()[1].address) == is_copied

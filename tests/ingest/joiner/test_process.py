@@ -77,7 +77,7 @@ def run(plan: JoinPlan) -> JoinerProcess:
     ],
     ids=lambda value: getattr(value, "policy", value),
 )
-def test_a_crash_between_any_two_steps_loses_and_doubles_nothing(
+def test_crash_between_any_two_steps_loses_and_duplicates_nothing(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, spec: JoinSpec, seed: int
 ) -> None:
     process, sink, crashes = crashed(tmp_path, monkeypatch, spec, seed)
@@ -100,7 +100,7 @@ def test_a_crash_between_any_two_steps_loses_and_doubles_nothing(
 
 
 @pytest.mark.parametrize("spec", SPECS, ids=lambda spec: spec.policy)
-def test_each_view_and_each_outcome_is_told_once_to_those_who_count(
+def test_each_view_and_outcome_is_emitted_once_for_counting(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, spec: JoinSpec
 ) -> None:
     """Beside the same examples, whose own views and outcomes are marked as counted; whatever crashes."""
@@ -171,7 +171,7 @@ def run_whole(folder: Path, seed: int, spec: JoinSpec) -> JoinerProcess:
     return run(plan_for(folder, seed, spec, ListSink()))
 
 
-def test_nothing_is_left_in_the_folder_of_what_has_ended(tmp_path: Path) -> None:
+def test_finished_impressions_leave_no_state_in_the_folder(tmp_path: Path) -> None:
     run_whole(tmp_path, 1, SPECS[0])
     store = JoinStore(tmp_path)
     held = list(store.segments())
@@ -182,7 +182,7 @@ def test_nothing_is_left_in_the_folder_of_what_has_ended(tmp_path: Path) -> None
 @pytest.mark.parametrize(
     ("before", "after"), [*CHANGES, *more(OTHER_CHANGES)], ids=lambda spec: spec.policy
 )
-def test_other_windows_from_now_on_double_nothing(
+def test_changing_windows_causes_no_duplicates(
     tmp_path: Path, before: JoinSpec, after: JoinSpec
 ) -> None:
     sink = ListSink()
@@ -210,7 +210,7 @@ def test_a_stop_just_after_a_start_with_shorter_windows_loses_nothing(tmp_path: 
     assert sum(batch.num_rows for batch in sink.batches) == 750
 
 
-def test_labels_may_change_places_between_two_starts(tmp_path: Path) -> None:
+def test_labels_can_be_reordered_between_restarts(tmp_path: Path) -> None:
     first, sink = SPECS[0], ListSink()
     second = replace(first, labels=first.labels[::-1])
     plan = plan_for(tmp_path, 3, first, sink)
@@ -223,19 +223,19 @@ def test_labels_may_change_places_between_two_starts(tmp_path: Path) -> None:
     assert examples_in(first, sink.batches) == expected(first, *streams(3))
 
 
-def test_one_joiner_at_a_time_has_the_folder(tmp_path: Path) -> None:
+def test_only_one_joiner_can_use_the_folder_at_a_time(tmp_path: Path) -> None:
     plan = plan_for(tmp_path, 1, SPECS[0], ListSink())
     with JoinerProcess(plan), pytest.raises(JoinStoreError, match="in use by another joiner"):
         JoinerProcess(plan)
 
 
-def test_a_folder_that_is_behind_its_examples_is_rejected(tmp_path: Path) -> None:
+def test_state_folder_older_than_its_written_examples_is_rejected(tmp_path: Path) -> None:
     sink = ListSink(last_sequence=7)
     with pytest.raises(JoinStoreError, match="is behind the examples"):
         JoinerProcess(plan_for(tmp_path, 1, SPECS[0], sink))
 
 
-def test_a_damaged_folder_is_named(tmp_path: Path) -> None:
+def test_corrupt_folder_is_named_in_the_error(tmp_path: Path) -> None:
     run_whole(tmp_path, 1, SPECS[0])
     (tmp_path / "data.mdb").write_bytes(b"nothing that LMDB knows" * 1_000)
     with pytest.raises(JoinStoreError, match="join into a new stream"):

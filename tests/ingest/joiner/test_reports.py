@@ -56,7 +56,7 @@ def written(joined, *columns):
     return [tuple(row.get(name) for name in columns) for row in rows]
 
 
-def test_only_reported_items_are_written_and_a_moved_one_loses_its_propensity():
+def test_only_reported_items_are_written_and_moved_ones_lose_propensity():
     joiner, columns = Joiner(AT_ONCE), ("item", "position", "propensity")
     assert written(step(joiner, [*candidates("a"), record("plain", item=9)]), "item") == [(9,)]
     found = written(step(joiner, [report("a", [0, "4", None, 1, 0])]), *columns)
@@ -81,7 +81,7 @@ def test_only_reported_items_are_written_and_a_moved_one_loses_its_propensity():
         ([[], [0], [], [1]], [0, 1]),
     ],
 )
-def test_a_further_report_continues_after_the_earlier_ones(tmp_path, how, lists, positions):
+def test_additional_report_continues_after_the_earlier_ones(tmp_path, how, lists, positions):
     steps = [
         [report("a", items, 6 + at), report("b", [1, 0], 6 + at)] for at, items in enumerate(lists)
     ]
@@ -101,7 +101,7 @@ def test_a_further_report_continues_after_the_earlier_ones(tmp_path, how, lists,
     ]
 
 
-def test_a_whole_list_follows_a_report_that_was_saved_without_its_length():
+def test_full_report_extends_one_that_was_saved_without_its_length():
     joiner = Joiner(AT_ONCE)
     saved = step(Joiner(AT_ONCE), [report("a", [0, 1])]).acted
     joiner.restore_acted(saved._replace(values=np.array([0.0, 0.0, 1.0])))
@@ -110,7 +110,7 @@ def test_a_whole_list_follows_a_report_that_was_saved_without_its_length():
     assert found == [(2, 2, 0.5)]
 
 
-def test_an_item_listed_twice_keeps_the_propensity_of_the_candidate_in_the_slate():
+def test_item_listed_twice_keeps_the_propensity_of_its_slate_candidate():
     unchosen = record("a", item=0, position_before_report=-1, propensity=None)
     joined = step(Joiner(AT_ONCE), [unchosen, *candidates("a"), report("a", [0])])
     assert written(joined, "item", "propensity") == [(0, 0.5)]
@@ -165,7 +165,7 @@ def test_candidates_that_arrive_after_their_request_expired_count_once(
     assert (found, counts.reports_missing, counts.impressions) == (items, missing, len(items))
 
 
-def test_candidates_that_cannot_be_told_from_duplicates_are_too_late():
+def test_candidates_indistinguishable_from_duplicates_count_as_too_late():
     joiner = Joiner(replace(AT_ONCE, remember_us=50))
     for watermark_us in 155, 156, 156:
         step(joiner, candidates("a"), watermark_us)
@@ -180,7 +180,7 @@ def test_a_report_waits_for_late_candidates():
 
 
 @pytest.mark.parametrize("action", ["shown", "shown_items"])
-def test_a_label_keeps_its_action_and_its_state_stays_readable_by_releases(action):
+def test_label_keeps_its_action_and_state_stays_backward_compatible(action):
     joiner = Joiner(JoinSpec((LabelSpec("seen", action, 10),)))
     rows = [record("a", item=1), record("a", item=1, action=action, items=[2])]
     assert written(step(joiner, rows, AFTER_ALL), "item", "seen") == [(1, 1)]

@@ -8,7 +8,7 @@ import pyarrow as pa
 from trilith.ingest.joiner.segments import SEGMENT_BYTES, Segments
 
 
-def test_long_texts_leave_memory_as_many_rows_do() -> None:
+def test_segments_with_long_strings_are_evicted_by_size() -> None:
     row = pa.record_batch({"user": ["x" * SEGMENT_BYTES]})
     segments = Segments(load=lambda _: row)
     places = [segments.add(row) for _ in range(4)]

@@ -25,7 +25,7 @@ def after(clock: ManualClock, watch: JoinWatch, seconds: int, held_back_s: float
     return watch.state.stalled_s
 
 
-def test_a_step_that_hangs_is_told_within_seconds() -> None:
+def test_hung_step_is_reported_within_seconds() -> None:
     clock, watch = watched()
     watch.record(JoinCounts(), 0)
     clock.advance_s(6.0)
@@ -34,7 +34,7 @@ def test_a_step_that_hangs_is_told_within_seconds() -> None:
     assert watch.state.stalled_s == 0.0
 
 
-def test_time_may_rest_while_an_idle_partition_is_waited_for_and_after_a_pause() -> None:
+def test_watermark_waiting_for_an_idle_partition_or_pause_is_not_a_stall() -> None:
     clock, watch = watched()
     watch.record(WAITING, 7)
     assert after(clock, watch, 25) == 0.0
@@ -44,7 +44,7 @@ def test_time_may_rest_while_an_idle_partition_is_waited_for_and_after_a_pause()
     assert watch.state.stalled_s == 0.0
 
 
-def test_nothing_that_waits_is_no_stall_however_long() -> None:
+def test_joiner_without_pending_impressions_is_never_stalled() -> None:
     clock, watch = watched()
     for _ in range(1_000):
         clock.advance_s(1.0)
@@ -52,7 +52,7 @@ def test_nothing_that_waits_is_no_stall_however_long() -> None:
     assert watch.state.stalled_s == 0.0
 
 
-def test_a_fault_is_told_until_it_joins_again() -> None:
+def test_fault_is_reported_until_joining_resumes() -> None:
     _, watch = watched()
     watch.fail("the disk is full")
     assert watch.state.fault == "the disk is full"

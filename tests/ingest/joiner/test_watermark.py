@@ -110,7 +110,7 @@ def test_a_pause_holds_the_watermark_back_by_its_length_for_ten_seconds(schedule
     assert (read_for(scheduler, inputs, 1.0), inputs.held_back_s) == (98, 0)
 
 
-def test_downtime_holds_the_watermark_back_until_its_backlog_has_been_read(scheduler):
+def test_downtime_holds_the_watermark_back_until_the_backlog_is_read(scheduler):
     source = Live(scheduler)
     read = source.read
 
@@ -154,9 +154,7 @@ class Joining:
         return [row for batch in self.sink.batches for row in batch.to_pylist()]
 
 
-def test_an_example_is_written_after_the_default_lateness_and_its_records_are_released(
-    scheduler, tmp_path
-):
+def test_example_is_written_after_default_lateness_and_frees_its_records(scheduler, tmp_path):
     job = Joining(scheduler, tmp_path)
     with job.process:
         for second, examples in ((0, 0), (11, 0), (11.000001, 1)):
@@ -202,7 +200,7 @@ class Updates:
         ({"part": 1, "parts": 2, "partitioner": "murmur2"}, "joiner-1-of-2", [None]),
     ],
 )
-def test_exactly_one_joiner_passes_a_catalog_update_on(
+def test_exactly_one_joiner_forwards_a_catalog_update(
     scheduler, tmp_path, settings, consumer, tallies
 ):
     job = Joining(scheduler, tmp_path, updates=Updates(), **settings)
@@ -216,7 +214,7 @@ def test_exactly_one_joiner_passes_a_catalog_update_on(
         assert job.acted.kept[0][0] == consumer
 
 
-def test_a_stream_rests_after_records_and_is_polled_less_often_once_it_is_idle(scheduler):
+def test_polling_pauses_after_records_and_slows_down_when_idle(scheduler):
     source, waits_s = Live(scheduler), []
     source.wait = lambda timeout_s: scheduler.sleep(waits_s.append(timeout_s) or timeout_s)
     inputs = opened(scheduler, source, rest_s=3.0)
@@ -268,9 +266,7 @@ class Scripted:
         return pytest.approx(self.inputs.take.call_args.args[0])
 
 
-def test_live_records_are_gathered_for_a_tenth_of_a_second_and_committed_on_time(
-    tmp_path, monkeypatch
-):
+def test_live_records_are_buffered_for_100_ms_and_committed_on_time(tmp_path, monkeypatch):
     job = Scripted(tmp_path, monkeypatch, commit_every_s=0.25)
     with job.process:
         assert job.opened.call_args.kwargs == {
@@ -307,9 +303,7 @@ def test_a_full_chunk_is_joined_at_once_and_many_records_are_committed_early(tmp
     assert found == [(1, 0), (1, 0), (4, 0), (4, 0), (7, 7), (10, 7), (13, 7), (17, 17)]
 
 
-def test_large_records_are_joined_at_8_mib_and_their_examples_are_committed_at_a_limit(
-    tmp_path, monkeypatch
-):
+def test_large_records_are_joined_at_8_mib_and_committed_at_a_size_limit(tmp_path, monkeypatch):
     monkeypatch.setattr(process, "_MOST_UNWRITTEN_BYTES", 12 << 20)
     job = Scripted(tmp_path, monkeypatch)
     job.inputs.watermark_us.return_value = 2 * SECOND_US
@@ -319,7 +313,7 @@ def test_large_records_are_joined_at_8_mib_and_their_examples_are_committed_at_a
 
 
 @pytest.mark.parametrize(("watermark_s", "held_s"), [(None, 0), (95, 0), (90, 0), (60, 30)])
-def test_a_restart_adds_the_downtime_to_the_time_that_the_watermark_was_held_back(
+def test_restart_adds_the_downtime_to_the_watermark_holdback(
     tmp_path, monkeypatch, watermark_s, held_s
 ):
     state = JoinState(
@@ -361,7 +355,7 @@ def test_an_idle_stream_is_polled_less_often_after_a_hundred_empty_polls(schedul
     assert waits_s[:102] == [0.05] * 100 + [0.25] * 2
 
 
-def test_a_shared_source_passes_on_its_own_records_and_announces_new_partitions(scheduler):
+def test_shared_source_forwards_its_own_records_and_announces_partitions(scheduler):
     source = Live(scheduler)
     source.has_new_partitions, source.own = False, lambda chunk: ("own", chunk.columns.num_rows)
     inputs = opened(scheduler, source)

@@ -46,7 +46,7 @@ def shop(topics: Topics) -> Any:
     return compiled(shop=SHOP, user=USER)
 
 
-def test_a_message_that_is_no_record_costs_itself_and_says_why(topics: Topics, shop: Any) -> None:
+def test_invalid_message_is_rejected_alone_with_a_reason(topics: Topics, shop: Any) -> None:
     registry = topics.registry
     good = registry.avro(record("Good", id="string"))({"id": "abc"})
     reported = {
@@ -68,7 +68,7 @@ def test_a_message_that_is_no_record_costs_itself_and_says_why(topics: Topics, s
     assert rows(chunks) == [{"id": "abc"}]
 
 
-def test_no_length_or_depth_that_avro_claims_is_believed(topics: Topics) -> None:
+def test_declared_avro_lengths_and_depths_are_not_trusted(topics: Topics) -> None:
     def message(kind: Any, body: bytes) -> bytes:
         return head(topics.registry, record("Hostile", id=kind)) + body
 
@@ -96,7 +96,7 @@ def test_no_length_or_depth_that_avro_claims_is_believed(topics: Topics) -> None
     assert len(rows(chunks)) == len(harmless)
 
 
-def test_no_length_or_depth_that_protobuf_claims_is_believed(topics: Topics, shop: Any) -> None:
+def test_declared_protobuf_lengths_and_depths_are_not_trusted(topics: Topics, shop: Any) -> None:
     empty = topics.registry.protobuf(shop("shop.Tree"))({})
 
     def nested(depth: int) -> bytes:
@@ -116,14 +116,14 @@ def test_no_length_or_depth_that_protobuf_claims_is_believed(topics: Topics, sho
 
 
 @pytest.mark.more
-def test_defaults_do_not_make_gigabytes_of_a_megabyte(topics: Topics, shop: Any) -> None:
+def test_default_values_cannot_inflate_a_megabyte_to_gigabytes(topics: Topics, shop: Any) -> None:
     message = topics.registry.protobuf(shop("shop.Tree"))({}) + b"\n\0" * 400_000
     assert reasons(topics.read("protobuf", [message])) == {
         0: "a message of more than 1,000,000 values"
     }
 
 
-def test_long_messages_come_in_short_chunks_and_too_long_ones_not_at_all(topics: Topics) -> None:
+def test_large_messages_get_small_chunks_and_oversized_ones_are_rejected(topics: Topics) -> None:
     write = topics.registry.avro(record("Long", id="string"))
     name = f"topic-{next(NUMBERS)}"
     topics.cluster.make_topic(name)
@@ -140,7 +140,7 @@ def test_long_messages_come_in_short_chunks_and_too_long_ones_not_at_all(topics:
 
 @pytest.mark.parametrize("messages", [300, *more([8_000])])
 @pytest.mark.parametrize("payload", ["avro", "protobuf"])
-def test_whatever_is_flipped_or_cut_every_message_is_a_record_or_rejected(
+def test_every_corrupted_or_truncated_message_is_parsed_or_rejected(
     topics: Topics, shop: Any, payload: str, messages: int
 ) -> None:
     if payload == "avro":

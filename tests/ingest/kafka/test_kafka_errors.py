@@ -76,7 +76,7 @@ class Reader:
         self.__init__(self.read, self.partition, at)  # type: ignore[misc]
 
 
-def test_a_fetch_that_is_answered_with_any_error_is_sent_again(cluster: MockCluster) -> None:
+def test_fetch_is_retried_after_any_error(cluster: MockCluster) -> None:
     cluster.make_topic("clicks")
     known = vars(confluent_kafka.KafkaError).items()
     codes = {code for name, code in known if isinstance(code, int) and name[0] != "_" and code}
@@ -88,7 +88,7 @@ def test_a_fetch_that_is_answered_with_any_error_is_sent_again(cluster: MockClus
     reader.take_to(100)
 
 
-def test_a_topic_is_read_to_its_end_though_brokers_answer_with_errors(cluster: MockCluster) -> None:
+def test_topic_is_read_to_its_end_despite_broker_errors(cluster: MockCluster) -> None:
     cluster.make_topic("clicks")
     produce(cluster.servers, "clicks", numbered(0, 1_000))
     cluster.respond(FETCH, [-1, OUT_OF_RANGE, 7, OUT_OF_RANGE, -1])
@@ -98,7 +98,7 @@ def test_a_topic_is_read_to_its_end_though_brokers_answer_with_errors(cluster: M
     assert reader.at == 1_000
 
 
-def test_brokers_that_go_and_come_back_lose_nothing(cluster: MockCluster) -> None:
+def test_broker_outages_lose_no_messages(cluster: MockCluster) -> None:
     cluster.make_topic("clicks", 2)
     for partition, broker in enumerate(cluster.brokers):
         cluster.lead("clicks", partition, broker)
@@ -118,7 +118,7 @@ def test_brokers_that_go_and_come_back_lose_nothing(cluster: MockCluster) -> Non
         reader.take_to(200)
 
 
-def test_partitions_that_are_closed_and_opened_under_load_give_each_message_once(
+def test_partitions_reopened_under_load_deliver_each_message_once(
     cluster: MockCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     # So that partitions are paused often, as those are whose turn by event time has not come.
@@ -151,7 +151,7 @@ def test_partitions_that_are_closed_and_opened_under_load_give_each_message_once
         reader.take_to(count)
 
 
-def test_messages_that_the_client_gives_again_are_read_once(cluster: MockCluster) -> None:
+def test_redelivered_messages_are_read_once(cluster: MockCluster) -> None:
     cluster.make_topic("clicks")
     produce(cluster.servers, "clicks", numbered(0, 100))
     read = source(cluster, "clicks")
@@ -181,7 +181,7 @@ def test_a_partition_that_was_closed_while_it_was_paused_is_read_again(
     held.take_to(4_000)
 
 
-def test_messages_deleted_while_a_job_reads_are_told(cluster: MockCluster) -> None:
+def test_messages_deleted_while_reading_are_reported(cluster: MockCluster) -> None:
     cluster.make_topic("clicks")
     produce(cluster.servers, "clicks", numbered(0, 10))
     reader = Reader(source(cluster, "clicks"), "clicks/0")
@@ -200,7 +200,7 @@ def test_messages_deleted_while_a_job_reads_are_told(cluster: MockCluster) -> No
         ({"security.protocol": "ssl"}, "SSL"),
     ],
 )
-def test_a_login_that_fails_is_told_with_its_reason(
+def test_failed_login_is_reported_with_its_reason(
     cluster: MockCluster, monkeypatch: pytest.MonkeyPatch, settings: dict[str, str], reason: str
 ) -> None:
     monkeypatch.setattr("trilith.ingest.kafka.source._CALL_TIMEOUT_S", 1.0)
@@ -211,7 +211,7 @@ def test_a_login_that_fails_is_told_with_its_reason(
         KafkaTopicSource(KafkaTopic(cluster.servers, "clicks", {**settings, **login}), KafkaView())
 
 
-def test_a_topic_that_is_rejected_is_not_called_missing(cluster: MockCluster) -> None:
+def test_denied_topic_is_not_reported_as_missing(cluster: MockCluster) -> None:
     cluster.make_topic("clicks")
     cluster.reject_topic("clicks", NOT_AUTHORIZED)
     with pytest.raises(
@@ -220,13 +220,13 @@ def test_a_topic_that_is_rejected_is_not_called_missing(cluster: MockCluster) ->
         source(cluster, "clicks")
 
 
-def test_a_file_that_is_no_certificate_is_rejected_in_one_line(cluster: MockCluster) -> None:
+def test_invalid_certificate_file_gives_a_one_line_error(cluster: MockCluster) -> None:
     settings = {"security.protocol": "ssl", "ssl.ca.location": __file__}
     with pytest.raises(SourceSpecError, match="check tls, sasl and settings"):
         KafkaTopicSource(KafkaTopic(cluster.servers, "clicks", settings), KafkaView())
 
 
-def test_a_topic_that_cannot_be_read_is_not_called_quiet(cluster: MockCluster) -> None:
+def test_unreadable_topic_is_not_reported_as_idle(cluster: MockCluster) -> None:
     """Nor is a quiet one called unreadable, though nothing comes after its brokers are back."""
     cluster.make_topic("clicks")
     read = source(cluster, "clicks")

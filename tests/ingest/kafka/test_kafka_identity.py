@@ -35,7 +35,7 @@ def wait_for_id(read: KafkaTopicSource, chunks: Iterator[EventChunk]) -> None:
         assert next(chunks).is_quiet
 
 
-def test_a_topic_that_is_deleted_and_made_again_is_another_one(
+def test_recreated_topic_has_a_new_identity(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr("trilith.ingest.kafka.identity._EVERY_S", 0.0)
@@ -61,7 +61,7 @@ def test_a_topic_that_is_deleted_and_made_again_is_another_one(
 
 @pytest.mark.system
 @pytest.mark.parametrize("skip_lost", [False, True])
-def test_a_log_that_was_cut_off_is_waited_for_or_stops_a_job(
+def test_truncated_log_is_waited_for_or_stops_the_job(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, *, skip_lost: bool
 ) -> None:
     monkeypatch.setattr("trilith.ingest.kafka.identity._EVERY_S", 0.0)
@@ -105,7 +105,7 @@ def bounds(ends: Sequence[int], looked: list[int]) -> int:
 
 
 @pytest.mark.parametrize("skip_lost", [False, True])
-def test_a_log_that_was_cut_off_and_has_grown_again_is_no_longer_trusted_in_silence(
+def test_truncated_and_regrown_log_raises_or_warns(
     caplog: pytest.LogCaptureFixture, *, skip_lost: bool
 ) -> None:
     with mock_cluster() as cluster:

@@ -43,7 +43,7 @@ def source(topic: KafkaTopic, **view: Any) -> KafkaTopicSource:
     return KafkaTopicSource(topic, KafkaView(columns=("id",), follow=False, **view))
 
 
-def test_messages_that_are_gone_stop_a_job_or_are_counted(
+def test_lost_messages_stop_the_job_or_are_counted(
     forgetful: KafkaTopic, caplog: pytest.LogCaptureFixture
 ) -> None:
     name = f"{forgetful.topic}/0"
@@ -60,12 +60,12 @@ def test_messages_that_are_gone_stop_a_job_or_are_counted(
 
 
 @pytest.mark.system
-def test_a_topic_that_was_made_anew_is_not_taken_for_the_old_one(forgetful: KafkaTopic) -> None:
+def test_recreated_topic_is_not_mistaken_for_the_old_one(forgetful: KafkaTopic) -> None:
     with pytest.raises(SourceError, match="recreated with the same name"):
         list(source(forgetful, skip_lost=True).read(f"{forgetful.topic}/0", 500))
 
 
-def test_a_job_that_begins_now_begins_with_what_is_left(forgetful: KafkaTopic) -> None:
+def test_new_job_starts_at_the_earliest_retained_offset(forgetful: KafkaTopic) -> None:
     read = source(forgetful)
     name = read.partitions()[0]
     assert name == f"{forgetful.topic}/0+{read._bounds(0)[0]}"
@@ -74,7 +74,7 @@ def test_a_job_that_begins_now_begins_with_what_is_left(forgetful: KafkaTopic) -
 
 
 @pytest.mark.system
-def test_a_silent_broker_holds_nobody_up_and_is_read_on_once_it_answers() -> None:
+def test_unresponsive_broker_does_not_block_and_reading_resumes_later() -> None:
     with broker_process() as (process, servers):
         make_topic(servers, "clicks", 1)
         produce(servers, "clicks", [b'{"id": 1}'])

@@ -52,7 +52,7 @@ def ids(chunks: Sequence[EventChunk]) -> list[object]:
     return [row["id"] for chunk in chunks for row in chunk.columns.to_pylist()]
 
 
-def test_messages_without_a_value_are_passed_over_and_are_no_damage(cluster: MockCluster) -> None:
+def test_tombstones_are_skipped_and_not_counted_as_corrupt(cluster: MockCluster) -> None:
     values = [None, b'{"id": 1}', None, b'{"id": 3}', b"", None]
     chunks = read(cluster, "compacted", values, columns=("id", "kafka.timestamp_ms"))
     assert ids(chunks) == [1, 3]
@@ -62,13 +62,13 @@ def test_messages_without_a_value_are_passed_over_and_are_no_damage(cluster: Moc
     assert chunks[-1].span.end == 6
 
 
-def test_a_topic_may_hold_nothing_but_messages_without_a_value(cluster: MockCluster) -> None:
+def test_topic_may_contain_only_tombstones(cluster: MockCluster) -> None:
     [chunk] = read(cluster, "deleted", [None] * 3)
     assert (chunk.span.end, chunk.skipped, len(chunk.offsets)) == (3, 3, 0)
 
 
 @pytest.mark.parametrize("payload", ["msgpack", "arrow"])
-def test_no_value_is_no_damage_in_any_payload(cluster: MockCluster, payload: str) -> None:
+def test_tombstone_is_valid_in_every_payload_format(cluster: MockCluster, payload: str) -> None:
     chunks = read(cluster, f"deleted-{payload}", [None] * 3, payload=payload)
     assert not [record for chunk in chunks for record in chunk.rejected]
     assert sum(chunk.skipped for chunk in chunks) == chunks[-1].span.end
@@ -98,7 +98,7 @@ def test_arrow_messages_of_changing_schemas_give_the_selected_columns(cluster: M
 
 @pytest.mark.parametrize("head", [confluent, apicurio, glue], ids=["confluent", "apicurio", "glue"])
 @pytest.mark.parametrize("is_mixed", [False, True])
-def test_json_behind_the_id_of_a_schema_is_read(
+def test_json_prefixed_with_a_schema_id_is_read(
     cluster: MockCluster, head: bytes, *, is_mixed: bool
 ) -> None:
     heads = [b"" if is_mixed and at % 2 == 0 else head for at in range(6)]
@@ -108,7 +108,7 @@ def test_json_behind_the_id_of_a_schema_is_read(
     assert not [record for chunk in chunks for record in chunk.rejected]
 
 
-def test_avro_and_protobuf_are_told_as_such(cluster: MockCluster) -> None:
+def test_rejection_reason_identifies_avro_and_protobuf_messages(cluster: MockCluster) -> None:
     chunks = read(
         cluster, "binary", [avro, b'{"id": 1}', protobuf, b"{broken", confluent + b"{bad"]
     )
@@ -120,7 +120,7 @@ def test_avro_and_protobuf_are_told_as_such(cluster: MockCluster) -> None:
     assert reasons[3] == reasons[4] == "not JSON"
 
 
-def test_a_message_that_says_no_time_has_none(cluster: MockCluster) -> None:
+def test_message_without_a_timestamp_has_no_event_time(cluster: MockCluster) -> None:
     cluster.make_topic("timed")
     for timestamp in (-1, 5):
         produce(cluster.servers, "timed", [b'{"id": 1}'], timestamp=timestamp)
@@ -131,7 +131,7 @@ def test_a_message_that_says_no_time_has_none(cluster: MockCluster) -> None:
 
 
 @pytest.mark.parametrize("payload", ["json", "msgpack", "arrow"])
-def test_what_is_too_large_for_a_message_is_split_and_one_record_left_out(
+def test_oversized_batch_is_split_and_an_oversized_record_is_dropped(
     cluster: MockCluster, caplog: pytest.LogCaptureFixture, payload: PayloadFormat
 ) -> None:
     name = f"large-{payload}"

@@ -131,7 +131,7 @@ def test_live_messages_wait_for_the_registry_and_none_is_lost(
         ((200, {}), r"returned no schema text"),
     ],
 )
-def test_a_stream_that_ends_does_so_with_an_error_before_the_message_that_waits(
+def test_finite_stream_fails_at_the_first_message_with_no_available_schema(
     cluster: MockCluster, registry: FakeRegistry, response: Any, reported: str
 ) -> None:
     values = [b'{"id": 0}', registry.avro(record("V", id="int"))({"id": 1})]
@@ -145,14 +145,14 @@ def test_a_stream_that_ends_does_so_with_an_error_before_the_message_that_waits(
     assert ids(found) == [0]
 
 
-def test_a_registry_where_nobody_listens_is_an_error_at_the_start(cluster: MockCluster) -> None:
+def test_unreachable_registry_is_an_error_at_startup(cluster: MockCluster) -> None:
     pytest.importorskip("fastavro")
     with pytest.raises(SourceError, match=r"does not respond \(.*\); check source\.registry"):
         opened(cluster, f"http://{rejecting()}", [])
 
 
 @pytest.mark.parametrize("is_registered", [True, False])
-def test_that_a_schema_is_unknown_is_not_believed_of_a_new_message(
+def test_unknown_schema_lookup_is_retried_for_a_recent_message(
     cluster: MockCluster, registry: FakeRegistry, *, is_registered: bool
 ) -> None:
     message = registry.avro(record("V", id="int"))({"id": 1})
@@ -169,7 +169,7 @@ def test_that_a_schema_is_unknown_is_not_believed_of_a_new_message(
     assert sum(len(chunk.rejected) for chunk in found) == (0 if is_registered else 3)
 
 
-def test_a_registry_that_does_not_compile_protobuf_or_lacks_a_reference_is_to_blame(
+def test_uncompiled_protobuf_or_missing_reference_is_a_registry_error(
     cluster: MockCluster, registry: FakeRegistry
 ) -> None:
     kinds = compiled(
@@ -193,7 +193,7 @@ def test_a_registry_that_does_not_compile_protobuf_or_lacks_a_reference_is_to_bl
         ("protobuf", "google.type"),
     ],
 )
-def test_a_library_that_is_missing_is_told_with_its_extra(
+def test_missing_library_error_names_the_extra_to_install(
     cluster: MockCluster, monkeypatch: pytest.MonkeyPatch, payload: str, library: str
 ) -> None:
     monkeypatch.setitem(sys.modules, library, None)

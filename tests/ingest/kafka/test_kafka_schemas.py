@@ -41,13 +41,13 @@ def shop(topics: Topics) -> Any:
     return compiled(shop=SHOP, user=USER)
 
 
-def test_values_of_avro_are_those_that_json_has(topics: Topics) -> None:
+def test_avro_values_match_their_json_equivalents(topics: Topics) -> None:
     write = topics.registry.avro(record("All", **{name: case[0] for name, case in AVRO.items()}))
     message = write({name: case[1] for name, case in AVRO.items()})
     assert rows(topics.read("avro", [message])) == [{name: case[2] for name, case in AVRO.items()}]
 
 
-def test_what_lies_within_avro_has_a_dotted_name_also_by_a_reference(topics: Topics) -> None:
+def test_nested_avro_fields_have_dotted_names_also_through_references(topics: Topics) -> None:
     user = record(
         "shop.User", id="long", home=record("Place", city="string"), work=["null", "Place"]
     )
@@ -80,7 +80,7 @@ def test_what_lies_within_avro_has_a_dotted_name_also_by_a_reference(topics: Top
     assert "user.age" not in known
 
 
-def test_values_of_protobuf_are_those_that_json_has(topics: Topics, shop: Any) -> None:
+def test_protobuf_values_match_their_json_equivalents(topics: Topics, shop: Any) -> None:
     write = topics.registry.protobuf(shop("shop.Click"))
     found = rows(topics.read("protobuf", [write(EVERYTHING), write({})], PROTOBUF))
     assert found == [{name: case[at] for name, case in PROTOBUF.items()} for at in (0, 1)]
@@ -88,13 +88,13 @@ def test_values_of_protobuf_are_those_that_json_has(topics: Topics, shop: Any) -
     assert {*PROTOBUF, "user.age"} - {*known} == {"user.age"}
 
 
-def test_a_field_of_proto2_is_missing_unless_it_says_a_default(topics: Topics) -> None:
+def test_unset_proto2_field_is_missing_unless_it_declares_a_default(topics: Topics) -> None:
     old = "message Old { optional int32 a = 1; optional int32 b = 2 [default = 5]; }"
     write = topics.registry.protobuf(compiled(old=f'syntax = "proto2"; {old}')("Old"))
     assert rows(topics.read("protobuf", [write({})])) == [{"a": None, "b": 5}]
 
 
-def test_the_message_index_says_which_type_a_message_is_of(topics: Topics, shop: Any) -> None:
+def test_message_index_selects_the_protobuf_type(topics: Topics, shop: Any) -> None:
     first, second = (topics.registry.protobuf(shop(f"shop.Outer.{n}")) for n in ("First", "Second"))
     message = first({"a": 1})
     beyond = [
@@ -108,7 +108,7 @@ def test_the_message_index_says_which_type_a_message_is_of(topics: Topics, shop:
 
 
 @pytest.mark.parametrize("payload", ["avro", "protobuf"])
-def test_each_message_is_read_by_its_own_version_and_each_is_asked_for_once(
+def test_each_message_uses_its_own_schema_version_which_is_fetched_once(
     topics: Topics, payload: str
 ) -> None:
     registry = topics.registry
@@ -135,7 +135,7 @@ def test_each_message_is_read_by_its_own_version_and_each_is_asked_for_once(
 
 
 @pytest.mark.parametrize("imports", [["user"], ["inner"], ["user", "other"]])
-def test_a_schema_with_only_one_public_import_stands_for_that_file(
+def test_schema_with_a_single_public_import_resolves_to_that_file(
     topics: Topics, imports: list[str]
 ) -> None:
     def register(name: str, file: Any, *public: str) -> dict[str, Any]:
@@ -191,7 +191,7 @@ def test_a_header_may_name_the_schema(topics: Topics, shop: Any, payload: str) -
     assert rows(topics.read(payload, [message], headers=headers)) == [{"b": "x"}]
 
 
-def test_what_debezium_says_of_a_deleted_row_is_passed_over(topics: Topics) -> None:
+def test_debezium_delete_events_are_skipped(topics: Topics) -> None:
     row = ["null", record("Row", id="long")]
     source = record("Source", table="string")
     write = topics.registry.avro(record("Envelope", after=row, source=source, op="string"))

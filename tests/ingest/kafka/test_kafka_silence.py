@@ -35,7 +35,7 @@ def until(done: Callable[[], bool]) -> None:
 
 
 @pytest.mark.system
-def test_a_broker_that_is_away_ends_no_window() -> None:
+def test_broker_outage_closes_no_window() -> None:
     with mock_cluster(brokers=2) as cluster:
         sources = {}
         for name, broker in zip(("views", "clicks"), cluster.brokers, strict=True):
@@ -72,7 +72,7 @@ def test_a_broker_that_is_away_ends_no_window() -> None:
             both.close()
 
 
-def test_a_process_that_stood_still_gives_a_broker_time_to_answer(
+def test_paused_process_gives_the_broker_time_to_respond(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """Else partitions would be passed over that have records, and finished ones be called unreachable."""

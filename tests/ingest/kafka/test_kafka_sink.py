@@ -33,7 +33,7 @@ def records(first: int, last: int) -> pa.RecordBatch:
     return pa.record_batch({"id": list(range(first, last))})
 
 
-def test_a_restart_completes_what_was_cut_short_and_doubles_nothing(topic: KafkaTopic) -> None:
+def test_restart_completes_an_interrupted_write_without_duplicates(topic: KafkaTopic) -> None:
     sink = KafkaSink(topic, "joiner")
     assert sink.last_sequence == 0
     sink.append(records(0, 5), 1)
@@ -56,6 +56,6 @@ def test_a_restart_completes_what_was_cut_short_and_doubles_nothing(topic: Kafka
     assert [value for value in found if value != 100] == list(range(9))
 
 
-def test_a_topic_that_is_not_there_is_rejected(topic: KafkaTopic) -> None:
+def test_missing_topic_is_rejected(topic: KafkaTopic) -> None:
     with pytest.raises(SinkError, match="no partition"):
         KafkaSink(KafkaTopic(topic.servers, "examples"), "joiner", partition=3)

@@ -64,7 +64,7 @@ def test_a_finished_topic_is_read_to_its_end_from_any_position(servers: str) -> 
     assert ids(read.read(f"{name}/0", 19_990)) == list(range(19_990, 20_000))
 
 
-def test_a_followed_topic_goes_on_and_says_that_it_is_quiet(servers: str) -> None:
+def test_followed_topic_stays_open_and_reports_that_it_is_idle(servers: str) -> None:
     name = topic(servers)
     produce(servers, name, numbered(0, 3))
     read = source(servers, name, follow=True)
@@ -97,7 +97,7 @@ def test_two_readers_of_one_partition_each_get_every_message(servers: str) -> No
     assert take(new)[:2] == [2, 3]
 
 
-def test_partitions_are_one_stream_and_an_empty_one_holds_nothing_up(servers: str) -> None:
+def test_partitions_merge_into_one_stream_and_an_empty_one_does_not_block(servers: str) -> None:
     name = topic(servers, 3)
     produce(servers, name, numbered(0, 500), partition=0)
     produce(servers, name, numbered(500, 1_000), partition=2)
@@ -156,7 +156,7 @@ def arrow(records: Sequence[Mapping[str, object]]) -> bytes:
     return bytes(out.getvalue())
 
 
-def test_a_broker_that_does_not_answer_is_an_error_at_the_start(
+def test_unresponsive_broker_is_an_error_at_startup(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr("trilith.ingest.kafka.source._CALL_TIMEOUT_S", 0.5)
@@ -164,7 +164,7 @@ def test_a_broker_that_does_not_answer_is_an_error_at_the_start(
         source(f"127.0.0.1:{free_port()}", "clicks")
 
 
-def test_columns_are_known_by_the_oldest_messages(servers: str) -> None:
+def test_columns_are_inferred_from_the_oldest_messages(servers: str) -> None:
     name = topic(servers, 2)
     produce(servers, name, [b'{"a": 1, "b": {"c": 2}}'], partition=1)
     assert source(servers, name).known_columns() == ["a", "b.c"]

@@ -66,7 +66,7 @@ class Forgetful:
 
 
 @pytest.mark.parametrize("loses_errors", [False, True])
-def test_a_sink_that_was_replaced_can_write_no_more(loses_errors: bool) -> None:
+def test_replaced_sink_can_no_longer_write(loses_errors: bool) -> None:
     with broker() as servers:
         make_topic(servers, "examples", 1)
         topic = KafkaTopic(servers, "examples")
@@ -89,7 +89,7 @@ def test_a_sink_that_was_replaced_can_write_no_more(loses_errors: bool) -> None:
     ("request_", "codes"),
     [(INIT_PRODUCER_ID, [NOT_AUTHORIZED]), (FIND_COORDINATOR, [NOT_COORDINATOR] * 100)],
 )
-def test_a_broker_without_transactions_is_told_of_and_written_to(
+def test_broker_without_transactions_is_used_with_a_warning(
     cluster: MockCluster,
     caplog: pytest.LogCaptureFixture,
     monkeypatch: pytest.MonkeyPatch,
@@ -193,7 +193,7 @@ def test_an_append_far_longer_than_a_search_step_is_not_sent_again(
     assert KafkaSink(topic, "joiner").last_sequence == 2
 
 
-def test_settings_that_rule_transactions_out_are_kept(
+def test_settings_that_disable_transactions_are_respected(
     cluster: MockCluster, caplog: pytest.LogCaptureFixture
 ) -> None:
     settings = {"enable.idempotence": "false"}
@@ -212,7 +212,7 @@ def test_records_of_a_batch_that_is_too_large_are_sent_one_by_one(cluster: MockC
     assert sink.last_sequence == 2
 
 
-def test_a_record_that_is_too_large_by_itself_is_left_out_and_told(
+def test_oversized_record_is_dropped_and_reported(
     cluster: MockCluster, caplog: pytest.LogCaptureFixture
 ) -> None:
     topic = KafkaTopic(cluster.servers, "examples")
@@ -224,7 +224,7 @@ def test_a_record_that_is_too_large_by_itself_is_left_out_and_told(
     assert ids(cluster.servers) == [0, 2, 3, 4]
 
 
-def test_a_sink_begins_while_messages_are_deleted(cluster: MockCluster) -> None:
+def test_sink_starts_while_messages_are_being_deleted(cluster: MockCluster) -> None:
     produce(cluster.servers, "examples", [json.dumps({"id": 0}).encode()] * 20)
     cluster.respond(FETCH, [1, 1])
     cluster.delete_before("examples", 0, 10)
@@ -253,7 +253,7 @@ class MortalSink(KafkaSink):
             raise CrashError
 
 
-def test_a_crash_anywhere_in_an_append_loses_and_doubles_nothing() -> None:
+def test_crash_anywhere_in_an_append_loses_and_duplicates_nothing() -> None:
     with broker() as servers:
         make_topic(servers, "examples", 1)
         topic = KafkaTopic(servers, "examples")

@@ -28,7 +28,7 @@ def whole_log(folder: Path) -> bytes:
     return segments(folder)[0].path.read_bytes()
 
 
-def test_a_torn_tail_is_cut_off_wherever_it_is_torn(tmp_path: Path) -> None:
+def test_torn_tail_is_truncated_at_any_position(tmp_path: Path) -> None:
     data = whole_log(tmp_path)
     path = segments(tmp_path)[0].path
     rng = np.random.default_rng(1)
@@ -56,7 +56,7 @@ def test_no_flipped_byte_is_read_as_a_record(tmp_path: Path) -> None:
         assert caught.value.position <= at
 
 
-def test_after_damage_a_writer_goes_on_in_a_new_segment(
+def test_writer_continues_in_a_new_segment_after_corruption(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     data = bytearray(whole_log(tmp_path))
@@ -83,7 +83,7 @@ def test_after_damage_a_writer_goes_on_in_a_new_segment(
             segment.path.unlink()
 
 
-def test_segments_alone_are_a_log(tmp_path: Path) -> None:
+def test_log_can_be_opened_from_segment_files_alone(tmp_path: Path) -> None:
     data = whole_log(tmp_path / "log")
     copy = tmp_path / "copy"
     copy.mkdir()
@@ -94,7 +94,7 @@ def test_segments_alone_are_a_log(tmp_path: Path) -> None:
     assert read(copy) == list(range(21))
 
 
-def test_a_foreign_file_is_no_segment(tmp_path: Path) -> None:
+def test_unrelated_file_is_not_treated_as_a_segment(tmp_path: Path) -> None:
     for content in (b"", b"hello", os.urandom(5_000), bytes(5_000)):
         (tmp_path / f"{0:020}.log").write_bytes(content)
         with pytest.raises(CorruptSegmentError, match="is damaged at byte 0"):
@@ -103,7 +103,7 @@ def test_a_foreign_file_is_no_segment(tmp_path: Path) -> None:
             writer(tmp_path)
 
 
-def test_a_newer_format_is_told_from_damage(tmp_path: Path) -> None:
+def test_newer_format_is_distinguished_from_corruption(tmp_path: Path) -> None:
     data = bytearray(whole_log(tmp_path))
     data[4] = 9
     path = segments(tmp_path)[0].path
@@ -113,7 +113,7 @@ def test_a_newer_format_is_told_from_damage(tmp_path: Path) -> None:
     assert path.read_bytes() == data
 
 
-def test_an_index_that_makes_no_sense_is_not_believed(tmp_path: Path) -> None:
+def test_invalid_index_is_ignored(tmp_path: Path) -> None:
     with writer(tmp_path, LogSettings()) as log:
         for n in range(0, 100_000, 10_000):
             noise = pa.array(np.random.default_rng(n).random((10_000, 2)).tolist())
@@ -126,7 +126,7 @@ def test_an_index_that_makes_no_sense_is_not_believed(tmp_path: Path) -> None:
         assert read(tmp_path, 77_777) == list(range(77_777, 100_000))
 
 
-def test_compressed_frames_are_read_among_others_and_their_damage_is_found(tmp_path: Path) -> None:
+def test_compressed_frames_mix_with_others_and_corruption_is_detected(tmp_path: Path) -> None:
     large = numbered(1, 5_000)
     with writer(tmp_path, LogSettings()) as log:
         for records in (numbered(0), large, numbered(5_001)):

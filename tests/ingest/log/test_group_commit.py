@@ -45,7 +45,7 @@ def test_work_of_many_threads_is_done_once_and_one_group_at_a_time() -> None:
         assert [i for who, i in done if who == name] == list(range(500))
 
 
-def test_what_interrupts_the_one_whose_turn_it_is_stops_nobody_else() -> None:
+def test_interrupting_the_committing_thread_does_not_block_others() -> None:
     begun, leave = threading.Event(), threading.Event()
     done: list[str] = []
 

@@ -41,7 +41,7 @@ _STEP = st.one_of(
 
 @settings(max_examples=40, deadline=None)
 @given(steps=st.lists(_STEP, max_size=25), begin=st.integers(0, 100))
-def test_a_log_is_the_list_of_what_was_appended(
+def test_log_returns_appended_records_in_order(
     tmp_path_factory: pytest.TempPathFactory, steps: list[tuple[str, int]], begin: int
 ) -> None:
     folder = tmp_path_factory.mktemp("log")
@@ -65,7 +65,7 @@ def test_a_log_is_the_list_of_what_was_appended(
 
 
 @pytest.mark.system
-def test_appends_of_many_threads_are_each_there_once_and_in_order(tmp_path: Path) -> None:
+def test_concurrent_appends_are_stored_once_and_in_order(tmp_path: Path) -> None:
     with writer(tmp_path, LogSettings(segment_bytes=20_000)) as log:
 
         def produce(name: int) -> None:
@@ -86,7 +86,7 @@ def test_appends_of_many_threads_are_each_there_once_and_in_order(tmp_path: Path
 
 
 @pytest.mark.system
-def test_a_log_has_one_writer(tmp_path: Path) -> None:
+def test_log_allows_only_one_writer(tmp_path: Path) -> None:
     with writer(tmp_path), pytest.raises(LogInUseError, match=f"written by process {os.getpid()}"):
         writer(tmp_path)
     writer(tmp_path).close()
@@ -103,7 +103,7 @@ def test_a_reader_sees_records_once_they_are_durable(tmp_path: Path) -> None:
     assert read(tmp_path) == [0, 1, 2, 3]
 
 
-def test_columns_can_be_told_while_a_frame_is_being_written(tmp_path: Path) -> None:
+def test_schemas_can_be_read_while_a_frame_is_being_written(tmp_path: Path) -> None:
     with writer(tmp_path) as log:
         log.append(numbered(0))
         path = segments(tmp_path)[0].path
@@ -138,7 +138,7 @@ def test_columns_may_change_between_appends(tmp_path: Path) -> None:
     ],
     ids=lambda column: str(column.type),
 )
-def test_records_of_any_type_come_back(tmp_path: Path, column: Any) -> None:
+def test_records_of_any_type_round_trip(tmp_path: Path, column: Any) -> None:
     records = pa.record_batch({"n": column})
     with writer(tmp_path) as log:
         log.append(records)
@@ -153,7 +153,7 @@ def test_dictionaries_are_stored_as_their_values(tmp_path: Path) -> None:
     assert read(tmp_path) == ["a", "b", "a"]
 
 
-def test_what_cannot_be_stored_is_rejected_and_leaves_nothing(tmp_path: Path) -> None:
+def test_unstorable_records_are_rejected_and_nothing_is_written(tmp_path: Path) -> None:
     no_text: Any = pa.array([b"\xff"])
     no_text = no_text.view(pa.string())
     unstorable = {
@@ -175,7 +175,7 @@ def test_what_cannot_be_stored_is_rejected_and_leaves_nothing(tmp_path: Path) ->
         assert (log.end, log.last_sequence("one")) == (0, 0)
 
 
-def test_records_that_turn_out_not_to_fit_leave_the_log_as_it_was(
+def test_records_that_do_not_fit_leave_the_log_unchanged(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     other = pa.record_batch({"n": pa.array([1.5])})
@@ -194,7 +194,7 @@ def test_records_that_turn_out_not_to_fit_leave_the_log_as_it_was(
 
 
 @pytest.mark.parametrize("call", ["pwrite", "fdatasync"])
-def test_a_full_disk_rejects_an_append_whole_and_the_same_one_succeeds_later(
+def test_full_disk_rejects_an_append_atomically_and_a_retry_succeeds(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, call: str
 ) -> None:
     real: Callable[..., Any] = getattr(os, call)
@@ -222,7 +222,7 @@ def test_a_full_disk_rejects_an_append_whole_and_the_same_one_succeeds_later(
     assert read(tmp_path) == [0, 1, 2]
 
 
-def test_a_folder_that_cannot_be_written_is_an_error_with_its_name(tmp_path: Path) -> None:
+def test_unwritable_folder_is_named_in_the_error(tmp_path: Path) -> None:
     file = tmp_path / "file"
     file.touch()
     with pytest.raises(LogWriteError, match="file/log cannot be written"):
@@ -244,7 +244,7 @@ def filled(folder: Path, retention: Retention) -> LogWriter:
     return log
 
 
-def test_retention_keeps_what_a_consumer_needs(tmp_path: Path) -> None:
+def test_retention_keeps_records_that_a_consumer_needs(tmp_path: Path) -> None:
     commit_offset(tmp_path, "job", 155)
     with filled(tmp_path, Retention(size_bytes=4_000)) as log:
         assert 100 < LogReader(tmp_path).first <= 155
@@ -259,7 +259,7 @@ def test_retention_keeps_what_a_consumer_needs(tmp_path: Path) -> None:
     assert read(tmp_path, first) == list(range(first, 400))
 
 
-def test_retention_by_age_goes_by_when_records_were_appended(tmp_path: Path) -> None:
+def test_retention_by_age_uses_the_append_time(tmp_path: Path) -> None:
     keep = Retention(age_s=60)
     filled(tmp_path, keep).close()
     at_once = LogSettings(segment_bytes=2_000, retention=keep)
@@ -281,7 +281,7 @@ def test_a_producer_is_remembered_beyond_the_segment_it_wrote_to(tmp_path: Path)
         assert log.last_sequence("one") == 7
 
 
-def test_reading_from_an_offset_reads_only_what_is_near(tmp_path: Path) -> None:
+def test_reading_from_an_offset_reads_only_nearby_data(tmp_path: Path) -> None:
     with writer(tmp_path, LogSettings()) as log:
         for n in range(0, 200_000, 10_000):
             log.append(numbered(n, 10_000))
@@ -295,7 +295,7 @@ def test_reading_from_an_offset_reads_only_what_is_near(tmp_path: Path) -> None:
     assert (offset, records["n"][0].as_py()) == (155_000, 155_000)
 
 
-def test_a_reader_that_retention_has_overtaken_is_told(tmp_path: Path) -> None:
+def test_reader_overtaken_by_retention_raises_and_can_skip_ahead(tmp_path: Path) -> None:
     filled(tmp_path, Retention()).close()
     reader = LogReader(tmp_path)
     cursor, end = LogCursor(reader, 0), reader.watermark()

@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from trilith.ingest.sink import EventSink
 
 
-def test_a_sink_goes_on_where_its_producer_was(tmp_path: Path) -> None:
+def test_sink_resumes_at_the_last_position_of_its_producer(tmp_path: Path) -> None:
     for life in range(3):
         with LogStreams(tmp_path, ManualClock()) as streams:
             sink: EventSink = streams.sink("clicks", "joiner")
@@ -33,7 +33,7 @@ def test_a_sink_goes_on_where_its_producer_was(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     "name", ["", ".", "..", "../x", "a/b", "/x", ".hidden", "a\0b", "a\n", "x" * 201, "-r", "é"]
 )
-def test_no_name_leads_out_of_the_folder(tmp_path: Path, name: str) -> None:
+def test_stream_name_cannot_escape_the_folder(tmp_path: Path, name: str) -> None:
     folder = tmp_path / "streams"
     with LogStreams(folder, ManualClock()) as streams:
         with pytest.raises(StreamNameError, match="invalid stream name"):

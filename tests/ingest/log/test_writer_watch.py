@@ -41,7 +41,7 @@ with EventsServer(Path(sys.argv[1])) as server:
 """
 
 
-def test_a_writer_that_hangs_or_was_killed_is_told_from_one_that_has_no_more(
+def test_hung_or_killed_writer_is_distinguished_from_an_idle_one(
     tmp_path: Path,
 ) -> None:
     with subprocess.Popen(
@@ -86,7 +86,7 @@ def test_a_writer_that_hangs_or_was_killed_is_told_from_one_that_has_no_more(
             process.kill()
 
 
-def test_a_log_does_not_say_that_it_has_no_more_while_records_wait_to_be_durable(
+def test_log_is_not_reported_idle_while_records_await_sync(
     tmp_path: Path,
 ) -> None:
     with LogWriter(tmp_path, ManualClock(), LogSettings(sync_every_s=3_600.0)) as writer:
@@ -101,7 +101,7 @@ def test_a_log_does_not_say_that_it_has_no_more_while_records_wait_to_be_durable
 
 
 @pytest.mark.parametrize("fault", ["hangs", "is full"])
-def test_a_log_does_not_say_that_it_has_no_more_while_its_disk(
+def test_log_is_not_reported_idle_while_its_disk_hangs_or_is_full(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, fault: str
 ) -> None:
     """Others hold their records meanwhile, also where the reader is in the writer's process."""

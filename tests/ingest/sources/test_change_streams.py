@@ -62,7 +62,7 @@ def test_deletes_and_tombstones_are_skipped_and_not_rejected(tmp_path: Path, str
 
 
 @pytest.mark.parametrize("column", ["op", "before.clicked"])
-def test_a_job_that_reads_what_was_deleted_gets_it(tmp_path: Path, column: str) -> None:
+def test_delete_events_are_kept_if_the_job_reads_their_columns(tmp_path: Path, column: str) -> None:
     path = tmp_path / "x.jsonl"
     row, gone, _ = STREAMS["debezium"]
     path.write_text(f"{json.dumps(row)}\n{json.dumps(gone)}\n")
@@ -70,7 +70,7 @@ def test_a_job_that_reads_what_was_deleted_gets_it(tmp_path: Path, column: str) 
     assert chunk.offsets.tolist() == [0, 1]
 
 
-def test_an_action_called_delete_is_an_event_as_any_other(tmp_path: Path) -> None:
+def test_action_named_delete_is_an_ordinary_event(tmp_path: Path) -> None:
     path = tmp_path / "x.jsonl"
     path.write_text('{"type": "delete", "op": "d", "data": {"clicked": 1}}\n' * 2)
     [chunk] = files(path, JsonLinesReader(select=["data.clicked"])).read("x.jsonl", 0)

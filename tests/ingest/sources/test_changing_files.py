@@ -74,7 +74,7 @@ def replace(path: Path) -> None:
 
 @pytest.mark.parametrize("change", [cut, overwrite, rewrite])
 @pytest.mark.parametrize("name", ["csv", "csv.gz", "jsonl", "parquet", "arrow"])
-def test_a_file_that_is_changed_while_it_is_read_is_an_error_that_says_so(
+def test_file_modified_during_reading_raises_a_clear_error(
     name: str, change: Callable[[Path], None], tmp_path: Path
 ) -> None:
     path = tmp_path / f"x.{name}"
@@ -122,7 +122,7 @@ def test_records_that_are_appended_while_a_log_is_read_are_read(tmp_path: Path) 
         ("jsonl", b'{"a": 1}\n', b'{"a": 2}', b'{"a": 2'),
     ],
 )
-def test_a_last_line_without_an_end_counts_if_it_is_whole(
+def test_complete_last_line_without_a_newline_is_read(
     name: str, head: bytes, whole: bytes, half: bytes, tmp_path: Path
 ) -> None:
     path = tmp_path / f"x.{name}"
@@ -138,7 +138,7 @@ def test_a_last_line_without_an_end_counts_if_it_is_whole(
     assert [offset for offset, _ in flat(read(source, 1))[0]] == [1]
 
 
-def test_a_last_line_waits_for_its_end_while_somebody_writes(tmp_path: Path) -> None:
+def test_last_line_waits_for_its_newline_while_the_file_is_written(tmp_path: Path) -> None:
     path = tmp_path / "x.csv"
     source = files(_created(path), DelimitedReader())
     with path.open("w") as file:
@@ -151,14 +151,14 @@ def test_a_last_line_waits_for_its_end_while_somebody_writes(tmp_path: Path) -> 
         assert [row for _, row in flat(read(source, 1))[0]] == [{"a": "3", "b": "45"}]
 
 
-def test_a_last_line_that_never_ends_is_held_back_by_json_too(tmp_path: Path) -> None:
+def test_incomplete_last_json_line_is_held_back(tmp_path: Path) -> None:
     path = _created(tmp_path / "x.jsonl")
     path.write_text('{"a": 1}\n{"a": ')
     assert len(flat(read(files(path, JsonLinesReader())))[0]) == 1
 
 
 @pytest.mark.parametrize("name", READERS)
-def test_a_file_without_permission_is_an_error_with_its_name(name: str, tmp_path: Path) -> None:
+def test_permission_error_names_the_file(name: str, tmp_path: Path) -> None:
     path = tmp_path / f"x.{name}"
     write(path, 10)
     source = opened(path, 100)
@@ -174,7 +174,7 @@ def _created(path: Path) -> Path:
 
 
 @pytest.mark.parametrize(("name", "half"), [("csv", "a,b\n1,2\n3"), ("jsonl", '{"a": 1}\n{"a": ')])
-def test_half_a_last_line_is_told_or_counts_where_nobody_goes_on_from_it(
+def test_partial_last_line_is_reported_or_rejected_if_the_file_is_final(
     name: str, half: str, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     path = _created(tmp_path / f"x.{name}")

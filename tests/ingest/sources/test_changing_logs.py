@@ -60,7 +60,7 @@ class Learner:
 @pytest.mark.parametrize(
     ("records", "lives"), [(5, 15), (40, 12), (3_000, 3), *more([(5, 40), (40, 30), (3_000, 6)])]
 )
-def test_what_stays_readable_is_learned_once(tmp_path: Path, records: int, lives: int) -> None:
+def test_readable_records_are_trained_on_once(tmp_path: Path, records: int, lives: int) -> None:
     seed = seed_of()
     print(f"seed {seed}")
     rng = random.Random(seed)  # noqa: S311

@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     from pathlib import Path
 
 
-def test_criteo_has_forty_columns_and_rejects_others(tmp_path: Path) -> None:
+def test_criteo_reader_requires_forty_columns(tmp_path: Path) -> None:
     good = "\t".join(["1", *["7"] * 13, *["ab"] * 25, ""])
     (tmp_path / "train.txt").write_text(f"{good}\n{good}\tx\n")
     chunks = everything(files(tmp_path / "train.txt", criteo_reader()))
@@ -35,20 +35,20 @@ def test_avazu_hours_become_event_time(tmp_path: Path) -> None:
     ]
 
 
-def test_a_csv_without_hour_is_no_avazu_log(tmp_path: Path) -> None:
+def test_avazu_reader_rejects_a_csv_without_an_hour_column(tmp_path: Path) -> None:
     (tmp_path / "train.csv").write_text("id,click\n1,0\n")
     with pytest.raises(SourceError, match="no column hour"):
         everything(files(tmp_path / "train.csv", AvazuReader()))
 
 
-def test_real_criteo() -> None:
+def test_real_criteo_data_is_read() -> None:
     chunks = everything(files(data_file("criteo-10k/train.txt.gz"), criteo_reader()))
     labels = [label for chunk in chunks for label in chunk.columns["label"].to_pylist()]
     assert len(labels) == 10_000
     assert labels.count("1") / 10_000 == pytest.approx(0.218, abs=0.001)
 
 
-def test_real_avazu() -> None:
+def test_real_avazu_data_is_read() -> None:
     chunks = everything(files(data_file("avazu-10k/train.csv.gz"), AvazuReader()))
     clicks = [click for chunk in chunks for click in chunk.columns["click"].to_pylist()]
     assert len(clicks) == 9_999

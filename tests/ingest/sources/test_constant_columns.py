@@ -51,7 +51,7 @@ def write(file: Path, **columns: list[Any]) -> None:
             feather.write_feather(table, str(file))
 
 
-def test_folders_say_names_and_values() -> None:
+def test_hive_partition_folders_are_parsed_into_column_values() -> None:
     path = "/lake/day=2026-03-02/city=S%C3%A3o%20Paulo/shop=__HIVE_DEFAULT_PARTITION__/a=b.csv"
     assert path_values(path) == {"day": "2026-03-02", "city": "São Paulo", "shop": None}
     assert path_values("/lake/=1/clicks.csv") == {}
@@ -59,9 +59,7 @@ def test_folders_say_names_and_values() -> None:
 
 @pytest.mark.parametrize("kind", READERS)
 @pytest.mark.parametrize("pattern", ["clicks", "clicks/*/*", "clicks/country=FR/part.{}"])
-def test_a_partition_column_is_a_column_of_every_format(
-    tmp_path: Path, kind: str, pattern: str
-) -> None:
+def test_partition_columns_work_in_every_format(tmp_path: Path, kind: str, pattern: str) -> None:
     for country in ("DE", "FR"):
         write(tmp_path / "clicks" / f"country={country}" / f"part.{kind}", user=["a", "b"])
     select = ["country", "user"]
@@ -81,7 +79,7 @@ def test_partition_columns_are_read_on_other_file_systems() -> None:
     assert rows(files("memory://lake/clicks", reader)) == [{"user": "a", "country": "DE"}]
 
 
-def test_a_value_of_the_record_itself_comes_before_that_of_its_path(tmp_path: Path) -> None:
+def test_record_value_takes_precedence_over_the_path_value(tmp_path: Path) -> None:
     write(tmp_path / "hour=7" / "part.parquet", user=["a", "b"], hour=[8, None])
     source = files(tmp_path, ConstantColumnsReader(ParquetReader(), None))
     assert rows(source) == [{"user": "a", "hour": 8}, {"user": "b", "hour": 7}]

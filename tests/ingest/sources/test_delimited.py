@@ -25,7 +25,7 @@ def csv_of(tmp_path: Path, data: bytes, file_format: DelimitedFormat | None = No
     return files(path, DelimitedReader(file_format, chunk_rows=100))
 
 
-def test_every_kind_of_bad_csv_record_is_named_and_the_others_kept(tmp_path: Path) -> None:
+def test_every_kind_of_bad_csv_record_is_reported_and_the_rest_are_kept(tmp_path: Path) -> None:
     data = (
         b"\xef\xbb\xbfa,b\r\n"  # a byte order mark
         b"1,one\r\n"
@@ -59,7 +59,7 @@ def test_every_kind_of_bad_csv_record_is_named_and_the_others_kept(tmp_path: Pat
     max_examples=150,
     suppress_health_check=[HealthCheck.too_slow, HealthCheck.function_scoped_fixture],
 )
-def test_a_bad_line_never_touches_its_neighbours(tmp_path: Path, lines: list[str]) -> None:
+def test_bad_line_does_not_affect_its_neighbors(tmp_path: Path, lines: list[str]) -> None:
     """Each line is judged in a file as it is judged alone."""
     clean = [line.replace("\n", "") for line in lines]
     records = [line for line in clean if line not in {"", "\r"}]
@@ -75,7 +75,7 @@ def test_a_bad_line_never_touches_its_neighbours(tmp_path: Path, lines: list[str
         assert here == [row for _, row in alone]
 
 
-def test_a_quote_that_is_never_closed_costs_its_line_only(tmp_path: Path) -> None:
+def test_unclosed_quote_rejects_only_its_line(tmp_path: Path) -> None:
     data = b'a,b\n1,"x\ny"\n2,"z\n3,w\n4,v\n'
     rows, rejected = verdicts(csv_of(tmp_path, data, DelimitedFormat(newlines_in_values=True)))
     assert rows == [["1", "x\ny"], ["3", "w"], ["4", "v"]]
@@ -83,7 +83,7 @@ def test_a_quote_that_is_never_closed_costs_its_line_only(tmp_path: Path) -> Non
 
 
 @pytest.mark.parametrize("newlines_in_values", [False, True])
-def test_huge_lines_are_rejected_without_being_held(
+def test_huge_lines_are_rejected_without_being_buffered(
     tmp_path: Path, newlines_in_values: bool
 ) -> None:
     huge = b"x" * 3_000_000
@@ -101,7 +101,7 @@ def test_huge_lines_are_rejected_without_being_held(
     )
 
 
-def test_a_file_with_none_of_the_columns_is_an_error_that_names_those_there_are(
+def test_file_with_no_expected_column_raises_an_error_listing_its_columns(
     tmp_path: Path,
 ) -> None:
     (tmp_path / "x.csv").write_text("a,b\n1,2\n")
@@ -121,7 +121,7 @@ def test_an_undecodable_header_is_an_error(tmp_path: Path) -> None:
         read(csv_of(tmp_path, b"\xff,b\n1,2\n"))
 
 
-def test_a_quoted_header_is_read_by_the_rules_of_records(tmp_path: Path) -> None:
+def test_quoted_header_is_parsed_like_a_record(tmp_path: Path) -> None:
     (chunk,) = read(csv_of(tmp_path, b'"a,1",b\n1,2\n'))
     assert chunk.columns.schema.names == ["a,1", "b"]
 
@@ -149,7 +149,7 @@ def test_other_encodings_are_decoded(tmp_path: Path, written: str, said: str) ->
     assert rows[1:] == [[long, "y"]] * 2_500
 
 
-def test_half_a_surrogate_in_utf_16_costs_its_record(tmp_path: Path) -> None:
+def test_lone_utf_16_surrogate_rejects_its_record(tmp_path: Path) -> None:
     text = "a,b\n1,2\nx\ud83d,3\n4,5\n"
     data = b"\xff\xfe" + text.encode("utf-16-le", "surrogatepass")
     rows, rejected = verdicts(csv_of(tmp_path, data))
@@ -162,7 +162,7 @@ def test_lines_may_end_with_carriage_returns_alone(tmp_path: Path) -> None:
     assert (rows, rejected) == ([["1", "2"], ["3", "4"]], [])
 
 
-def test_an_ambiguous_separator_in_the_data_is_never_taken_for_a_delimiter(tmp_path: Path) -> None:
+def test_ambiguous_separator_in_the_data_is_never_used_as_the_delimiter(tmp_path: Path) -> None:
     file_format = DelimitedFormat("::", columns=["a", "b"], header=False, quote=None)
     rows, rejected = verdicts(csv_of(tmp_path, b"1::2\n1\x1f2\n", file_format))
     assert rows == [["1", "2"]]
@@ -181,6 +181,6 @@ def test_an_ambiguous_separator_in_the_data_is_never_taken_for_a_delimiter(tmp_p
         ({"encoding": "base64"}, "not a text encoding"),
     ],
 )
-def test_impossible_formats_are_rejected(options: dict[str, object], message: str) -> None:
+def test_invalid_formats_are_rejected(options: dict[str, object], message: str) -> None:
     with pytest.raises(SourceSpecError, match=message):
         DelimitedFormat(**options)  # type: ignore[arg-type]

@@ -40,7 +40,7 @@ def csv_of(tmp_path: Path, text: str | bytes) -> Path:
         '\ufeff\ufeffat,user,item\n1,u1,"Lamp, brass"\n2,u2,Vase\n3,u3,\n',
     ],
 )
-def test_a_dialect_is_known_by_the_columns_that_a_job_reads(tmp_path: Path, text: str) -> None:
+def test_dialect_is_detected_from_the_selected_columns(tmp_path: Path, text: str) -> None:
     source = files(csv_of(tmp_path, text), DelimitedReader(select=NAMES, chunk_rows=2))
     rows, rejected = flat(read(source))
     assert [tuple(row.values()) for _, row in rows] == ROWS
@@ -62,7 +62,7 @@ def test_a_dialect_is_known_by_the_columns_that_a_job_reads(tmp_path: Path, text
         ('12" lamp', '12" lamp'),
     ],
 )
-def test_backslashes_take_the_meaning_from_a_quote_only_where_a_record_has_no_other_reading(
+def test_backslash_escapes_a_quote_only_if_the_record_parses_no_other_way(
     tmp_path: Path, written: str, value: str
 ) -> None:
     path = csv_of(tmp_path, f"at,item,clicked\n1,{written},0\n2,Vase,1\n")
@@ -72,7 +72,7 @@ def test_backslashes_take_the_meaning_from_a_quote_only_where_a_record_has_no_ot
 
 
 @pytest.mark.parametrize("header", [True, False])
-def test_a_header_that_comes_again_is_skipped(tmp_path: Path, header: bool) -> None:
+def test_repeated_header_is_skipped(tmp_path: Path, header: bool) -> None:
     path = csv_of(tmp_path, "at,user\n1,u1\n2,user\n\ufeffat,user\n3,u3\n")
     columns = None if header else ["at", "user"]
     reader = DelimitedReader(DelimitedFormat(header=header, columns=columns), select=["user"])
@@ -83,20 +83,20 @@ def test_a_header_that_comes_again_is_skipped(tmp_path: Path, header: bool) -> N
     assert (chunk.skipped, list(chunk.rejected)) == (1 + first, [])
 
 
-def test_a_column_that_some_file_lacks_does_not_make_a_header_of_a_record(tmp_path: Path) -> None:
+def test_record_containing_a_missing_column_name_is_not_treated_as_a_header(tmp_path: Path) -> None:
     path = csv_of(tmp_path, "at,user\n1,price\n2,item\n")
     rows, _ = flat(read(files(path, DelimitedReader(select=["at", "price", "item"]))))
     assert [row for _, row in rows] == [{"at": a, "price": None, "item": None} for a in "12"]
 
 
-def test_another_delimiter_is_known_without_a_job_where_every_line_has_it(tmp_path: Path) -> None:
+def test_delimiter_is_detected_without_a_job_if_every_line_has_it(tmp_path: Path) -> None:
     path = csv_of(tmp_path, "at;user\n1;u1\n")
     assert flat(read(files(path, DelimitedReader())))[0] == [(0, {"at": "1", "user": "u1"})]
     path = csv_of(tmp_path, "at;user\n1\n")
     assert flat(read(files(path, DelimitedReader())))[0] == [(0, {"at;user": "1"})]
 
 
-def test_a_line_end_in_quotes_belongs_to_its_value_and_stray_quotes_cost_their_line_alone(
+def test_quoted_newline_is_kept_and_a_stray_quote_rejects_only_its_line(
     tmp_path: Path,
 ) -> None:
     path = csv_of(
@@ -117,13 +117,13 @@ def test_a_line_end_in_quotes_belongs_to_its_value_and_stray_quotes_cost_their_l
     assert [record.offset for record in rejected] == [4]
 
 
-def test_blanks_behind_the_delimiters_of_a_header_are_no_part_of_values(tmp_path: Path) -> None:
+def test_spaces_after_header_delimiters_are_also_stripped_from_values(tmp_path: Path) -> None:
     path = csv_of(tmp_path, 'at, user\n1, "u1, u2"\n2,u3\n')
     rows, _ = flat(read(files(path, DelimitedReader())))
     assert [row for _, row in rows] == [{"at": "1", "user": "u1, u2"}, {"at": "2", "user": "u3"}]
 
 
-def test_a_column_keeps_its_name_beside_one_that_is_called_alike(tmp_path: Path) -> None:
+def test_column_keeps_its_name_next_to_a_similarly_named_one(tmp_path: Path) -> None:
     path = csv_of(tmp_path, "at,User,USER\n1,u1,u2\n")
     assert DelimitedReader(select=["at", "user"]).columns(*find_files(str(path))) == [
         "at",

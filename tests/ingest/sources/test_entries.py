@@ -60,7 +60,7 @@ def read(reader: Reader, path: Path) -> dict[str, list[Any]]:
 @pytest.mark.parametrize(
     "kept", [as_entries, json.dumps, str, lambda sent: json.dumps(as_entries(sent))]
 )
-def test_json_lines_reach_lists_of_key_and_value_and_objects_kept_as_text(
+def test_json_lines_can_select_from_key_value_lists_and_json_strings(
     kept: Any, tmp_path: Path
 ) -> None:
     path = tmp_path / "events.jsonl"
@@ -69,7 +69,7 @@ def test_json_lines_reach_lists_of_key_and_value_and_objects_kept_as_text(
 
 
 @pytest.mark.parametrize("kept", [json.dumps, str, lambda sent: json.dumps(as_entries(sent))])
-def test_a_csv_field_with_an_object_has_members(kept: Any, tmp_path: Path) -> None:
+def test_members_of_a_json_object_in_a_csv_field_can_be_selected(kept: Any, tmp_path: Path) -> None:
     path = tmp_path / "events.csv"
     with path.open("w", newline="") as file:
         csv.writer(file).writerows(
@@ -94,7 +94,7 @@ def test_a_csv_field_with_an_object_has_members(kept: Any, tmp_path: Path) -> No
     ],
     ids=["entries", "map", "text"],
 )
-def test_stored_columns_reach_entries_with_their_types(column: Any, tmp_path: Path) -> None:
+def test_entries_in_columnar_files_keep_their_types(column: Any, tmp_path: Path) -> None:
     table = pa.table({"id": [1, 2, 3, 4], "sent": column})
     pq.write_table(table, tmp_path / "events.parquet")
     feather.write_feather(table, tmp_path / "events.arrow")
@@ -106,14 +106,14 @@ def test_stored_columns_reach_entries_with_their_types(column: Any, tmp_path: Pa
     assert "id.coupon" not in names_within(batch, ["id.coupon"])
 
 
-def test_members_of_entries_are_lists_as_ever(tmp_path: Path) -> None:
+def test_key_and_value_members_of_entries_are_still_read_as_lists(tmp_path: Path) -> None:
     path = tmp_path / "events.jsonl"
     path.write_text(json.dumps({"sent": as_entries(SENT[0])}) + "\n")
     found = read_columns(path, ["sent.key", "sent.value.int_value"])
     assert found == {"sent.key": [["page", "price"]], "sent.value.int_value": [[None, 12]]}
 
 
-def test_a_key_may_have_dots_and_the_last_entry_of_a_key_counts(tmp_path: Path) -> None:
+def test_keys_can_contain_dots_and_the_last_duplicate_key_wins(tmp_path: Path) -> None:
     path = tmp_path / "events.jsonl"
     entries = [{"name": "http.method", "value": method} for method in ("GET", "PUT")]
     path.write_text(json.dumps({"tags": entries}) + "\n")

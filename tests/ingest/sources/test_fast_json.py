@@ -73,18 +73,18 @@ def is_taken(*lines: bytes) -> bool:
     return found is not None
 
 
-def test_one_odd_line_is_read_alike_or_not_at_all() -> None:
+def test_fast_parser_matches_or_falls_back_on_an_unusual_line() -> None:
     taken = [is_taken(USUAL, line, USUAL) for line in LINES]
     assert is_taken(USUAL)
     assert 40 < sum(taken) < len(LINES) / 2
 
 
-def test_a_chunk_of_one_odd_line_has_the_types_of_its_own_values() -> None:
+def test_chunk_of_one_unusual_line_gets_the_types_of_its_own_values() -> None:
     assert not any(is_taken(line) for line in LINES)
     assert not is_taken(USUAL.replace(b"0.5", b"2"))
 
 
-def test_a_damaged_line_is_read_alike_or_not_at_all() -> None:
+def test_fast_parser_matches_or_falls_back_on_a_corrupt_line() -> None:
     rng = random.Random(1)  # noqa: S311
     taken = 0
     for _ in range(3_000):
@@ -98,7 +98,7 @@ def test_a_damaged_line_is_read_alike_or_not_at_all() -> None:
     assert taken > 300
 
 
-def test_fractions_have_the_same_bits() -> None:
+def test_floats_are_parsed_bit_identically() -> None:
     rng = np.random.default_rng(1)
     numbers = rng.normal(size=3_000) * 10.0 ** rng.integers(-320, 14, 3_000)
     spelled = (b'{"x": %.*e}' % (digits % 25, x) for digits, x in enumerate(np.abs(numbers)))
@@ -108,7 +108,7 @@ def test_fractions_have_the_same_bits() -> None:
 @pytest.mark.parametrize(
     "odd", [b'{"n": "text"}', b"no json", b'{"op": "d", "source": {}, "after": null}']
 )
-def test_a_chunk_does_not_depend_on_those_before(odd: bytes) -> None:
+def test_chunk_does_not_depend_on_earlier_chunks(odd: bytes) -> None:
     usual = [USUAL] * (LEAST_BYTES // len(USUAL) + 1)
     span, offsets = Span("p", 0, len(usual)), np.arange(len(usual))
     parser = ObjectParser(SCHEMA.names)

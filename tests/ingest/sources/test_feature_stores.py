@@ -151,14 +151,14 @@ def of_one_file(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Any]:
 @pytest.mark.parametrize(
     ("write", "order_by"), [(feast, None), *more([(databricks, "event_timestamp")])]
 )
-def test_a_delta_table_teaches_what_one_file_of_its_rows_does(
+def test_delta_table_trains_the_same_model_as_a_single_file(
     tmp_path: Path, of_one_file: dict[str, Any], write: Any, order_by: str | None
 ) -> None:
     assert learned(plan_of(tmp_path, write(tmp_path / "stats"), order_by)) == of_one_file
 
 
 @pytest.mark.system
-def test_so_does_that_of_sagemaker_by_the_path_that_it_tells(
+def test_sagemaker_offline_store_trains_like_a_single_file(
     tmp_path: Path, of_one_file: dict[str, Any], offline_store: Path
 ) -> None:
     # A digest also says where the stream stands, and the deleted entity has a place in it.
@@ -168,7 +168,7 @@ def test_so_does_that_of_sagemaker_by_the_path_that_it_tells(
 
 
 @pytest.mark.more
-def test_the_next_run_learns_what_was_appended(tmp_path: Path) -> None:
+def test_next_run_trains_on_appended_rows(tmp_path: Path) -> None:
     delta = pytest.importorskip("deltalake", reason="deltalake is not installed")
     table = feast(tmp_path / "stats")
     assert learned(plan_of(tmp_path, table, store={"url": "store"}))["examples"] == 200
@@ -176,13 +176,13 @@ def test_the_next_run_learns_what_was_appended(tmp_path: Path) -> None:
     assert learned(plan_of(tmp_path, table, store={"url": "store"}))["examples"] == 250
 
 
-def test_a_member_that_no_struct_has_is_rejected(tmp_path: Path, offline_store: Path) -> None:
+def test_unknown_struct_member_is_rejected(tmp_path: Path, offline_store: Path) -> None:
     features = [{"name": "city", "kind": "categorical", "column": "profile.cty"}]
     with pytest.raises(JobFileError, match=r"profile\.cty, did you mean profile\.city"):
         plan_of(tmp_path, offline_store.parent, features=features)
 
 
-def test_a_table_that_was_moved_is_read_where_it_is(tmp_path: Path) -> None:
+def test_moved_table_is_read_from_its_new_location(tmp_path: Path) -> None:
     written = sagemaker(tmp_path / "bucket").parent
     before = plan_of(tmp_path, written)
     keys = keys_read(before)
@@ -199,7 +199,7 @@ def test_a_table_that_was_moved_is_read_where_it_is(tmp_path: Path) -> None:
         assert keys_read(moved) == keys
 
 
-def test_who_has_read_the_folder_data_as_plain_files_goes_on(
+def test_job_that_read_the_data_folder_as_plain_files_can_resume(
     tmp_path: Path,
     offline_store: Path,
     monkeypatch: pytest.MonkeyPatch,

@@ -62,7 +62,7 @@ def test_a_log_keeps_its_name_when_it_is_renamed_moved_or_compressed(day: Path) 
 
 
 @pytest.mark.parametrize("before", [1, 100, 20_000])
-def test_a_log_that_has_grown_is_the_same(day: Path, before: int) -> None:
+def test_grown_log_keeps_its_identity(day: Path, before: int) -> None:
     write(day / "day.csv", 0, before)
     [name] = source(day).partitions()
     write(day / "day.csv", 0, before + 50)
@@ -73,7 +73,7 @@ def test_a_log_that_has_grown_is_the_same(day: Path, before: int) -> None:
     assert values(again, name, before) == [str(i) for i in range(before, before + 50)]
 
 
-def test_names_that_a_source_thought_of_itself_give_way_to_known_ones(day: Path) -> None:
+def test_known_partition_names_override_generated_ones(day: Path) -> None:
     [name] = source(day).partitions()
     write(day / "day.csv", 0, 150)
     found = FileSource(find_files(str(day)), DelimitedReader())
@@ -82,7 +82,7 @@ def test_names_that_a_source_thought_of_itself_give_way_to_known_ones(day: Path)
     assert found.partitions() == [name]
 
 
-def test_a_log_that_was_replaced_is_another_and_said_to_be(day: Path) -> None:
+def test_replaced_log_is_a_new_partition_and_is_reported(day: Path) -> None:
     [old] = source(day).partitions()
     write(day / "day.csv", 500, 700)
     found = FileSource(find_files(str(day)), DelimitedReader())
@@ -93,7 +93,7 @@ def test_a_log_that_was_replaced_is_another_and_said_to_be(day: Path) -> None:
     assert values(found, new) == [str(i) for i in range(500, 700)]
 
 
-def test_rotated_and_new_under_one_name_are_two(day: Path) -> None:
+def test_rotated_log_and_its_successor_are_separate_partitions(day: Path) -> None:
     [old] = source(day).partitions()
     (day / "day.csv").rename(day / "day.csv.1")
     write(day / "day.csv", 100, 200)
@@ -102,7 +102,7 @@ def test_rotated_and_new_under_one_name_are_two(day: Path) -> None:
     assert values(found, old) == [str(i) for i in range(100)]
 
 
-def test_a_copy_is_passed_over_and_said_to_be(day: Path) -> None:
+def test_duplicate_file_is_skipped_and_reported(day: Path) -> None:
     (day / "day.csv.gz").write_bytes(gzip.compress((day / "day.csv").read_bytes()))
     found = FileSource(find_files(str(day)), DelimitedReader())
     assert [title_of(name) for name in found.partitions()] == ["day.csv"]
@@ -110,7 +110,7 @@ def test_a_copy_is_passed_over_and_said_to_be(day: Path) -> None:
     assert "is a copy of" in note
 
 
-def test_files_of_other_folders_of_a_table_are_no_copies(tmp_path: Path) -> None:
+def test_files_in_other_folders_of_a_table_are_not_duplicates(tmp_path: Path) -> None:
     """What the folder says is a column of their records."""
     for country in ("DE", "FR"):
         (tmp_path / f"country={country}").mkdir()
@@ -123,14 +123,14 @@ def test_files_of_other_folders_of_a_table_are_no_copies(tmp_path: Path) -> None
     assert set(source(tmp_path, names).partitions()) - set(names)
 
 
-def test_files_that_begin_alike_are_told_apart(day: Path) -> None:
+def test_files_with_the_same_prefix_are_distinguished(day: Path) -> None:
     line = "1,u\n" * HEAD_BYTES
     for name in "ab":
         (day / f"{name}.csv").write_text("ts,user\n" + line + f"2,{name}\n")
     assert len(source(day).partitions()) == 3
 
 
-def test_an_empty_file_is_no_partition_and_named(day: Path) -> None:
+def test_empty_file_is_skipped_and_reported(day: Path) -> None:
     (day / "empty.csv").touch()
     write(day / "header.csv", 0, 0)
     found = FileSource(find_files(str(day)), DelimitedReader())
@@ -156,11 +156,11 @@ def test_a_parquet_file_with_only_a_schema_is_skipped_silently(tmp_path: Path) -
     assert (found.partitions(), found.recognise(())) == ([], [])
 
 
-def test_a_name_of_an_earlier_version_is_the_file_of_that_name(day: Path) -> None:
+def test_legacy_partition_name_maps_to_the_file_of_that_name(day: Path) -> None:
     assert source(day, ["day.csv"]).partitions() == ["day.csv"]
 
 
-def test_a_file_that_is_gone_is_a_named_error(day: Path) -> None:
+def test_deleted_file_is_named_in_the_error(day: Path) -> None:
     [name] = source(day).partitions()
     write(day / "day.csv", 500, 700)
     with pytest.raises(SourceError, match=r"day.csv at record 7: the file is gone"):
@@ -168,14 +168,14 @@ def test_a_file_that_is_gone_is_a_named_error(day: Path) -> None:
 
 
 @pytest.mark.skipif(os.geteuid() == 0, reason="root may read everything")
-def test_a_file_that_cannot_be_read_is_a_partition_that_says_so(day: Path) -> None:
+def test_unreadable_file_is_a_partition_that_reports_the_error(day: Path) -> None:
     (day / "day.csv").chmod(0)
     [name] = source(day).partitions()
     with pytest.raises(SourceError, match="permission"):
         list(source(day).read(name, 0))
 
 
-def test_parquet_files_that_begin_alike_are_told_apart_by_their_end(tmp_path: Path) -> None:
+def test_parquet_files_with_the_same_prefix_are_distinguished_by_their_end(tmp_path: Path) -> None:
     for name, last in (("a", 1), ("b", 2)):
         pq.write_table(pa.table({"ts": [*[0] * 100_000, last]}), tmp_path / f"{name}.parquet")
     found = FileSource(find_files(str(tmp_path)), ParquetReader())
@@ -187,13 +187,13 @@ def test_parquet_files_that_begin_alike_are_told_apart_by_their_end(tmp_path: Pa
     assert again.partitions() == names
 
 
-def test_names_sort_as_people_count() -> None:
+def test_names_are_sorted_in_natural_order() -> None:
     names = ["day-10", "day-2", "day-1", "a", "day-2b"]
     assert sorted(names, key=natural_key) == ["a", "day-1", "day-2", "day-2b", "day-10"]
 
 
 @pytest.mark.system
-def test_what_a_client_of_an_object_store_raises_is_a_source_error_without_secrets(
+def test_object_store_errors_become_source_errors_without_secrets(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     for name in ("AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY"):
@@ -205,7 +205,7 @@ def test_what_a_client_of_an_object_store_raises_is_a_source_error_without_secre
 
 
 @pytest.mark.parametrize("url", ["data", "data/a.csv", "data/*.csv", "data/**", "*/[a-b]*"])
-def test_what_would_be_data_is_known_before_it_is_there(tmp_path: Path, url: str) -> None:
+def test_would_find_predicts_matches_before_the_files_exist(tmp_path: Path, url: str) -> None:
     names = ["data/bad.csv", "data/_bad.csv", "data/store/blocks/x", "bad.csv", "data/a.csv"]
     files = [tmp_path / name for name in names]
     (tmp_path / "data").mkdir()

@@ -75,7 +75,7 @@ class Follower:
 
 
 @pytest.mark.parametrize(("records", "steps"), [(3, 50), (40, 50), *more([(3, 150), (40, 150)])])
-def test_what_stays_readable_is_learned_once(tmp_path: Path, records: int, steps: int) -> None:
+def test_readable_records_are_trained_on_once(tmp_path: Path, records: int, steps: int) -> None:
     seed = seed_of()
     print(f"seed {seed}")
     left = iter(range(steps))
@@ -114,7 +114,9 @@ def s3() -> Iterator[str]:
 
 @pytest.mark.system
 @pytest.mark.parametrize("pattern", ["folder", "pattern/*.csv"])
-def test_a_store_is_asked_once_a_second_for_new_and_longer_objects(s3: str, pattern: str) -> None:
+def test_object_store_is_polled_once_a_second_for_new_and_grown_objects(
+    s3: str, pattern: str
+) -> None:
     """Others write there: this process must not trust the listings that its client keeps."""
     others = fsspec.filesystem("s3", skip_instance_cache=True)
 
@@ -149,7 +151,7 @@ def test_a_store_is_asked_once_a_second_for_new_and_longer_objects(s3: str, patt
     assert listings["store"] == requested + 1
 
 
-def test_a_store_that_does_not_answer_loses_no_partition(
+def test_unresponsive_store_loses_no_partition(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     (tmp_path / "day-1.csv").write_text("id\n1\n")
@@ -170,7 +172,7 @@ def test_a_store_that_does_not_answer_loses_no_partition(
         FollowedFiles(DelimitedReader(), find)
 
 
-def test_a_line_counts_once_it_has_ended(tmp_path: Path) -> None:
+def test_line_is_read_only_once_it_is_terminated(tmp_path: Path) -> None:
     log = tmp_path / "events.jsonl"
     log.write_text('{"id": 1}\n')
     source = FollowedFiles(JsonLinesReader(select=["id"]), partial(find_files, str(tmp_path)))
@@ -187,7 +189,7 @@ def test_a_line_counts_once_it_has_ended(tmp_path: Path) -> None:
     assert next(chunks).is_quiet
 
 
-def test_reading_again_goes_on_where_the_records_lie(tmp_path: Path) -> None:
+def test_reopened_file_resumes_at_the_requested_offset(tmp_path: Path) -> None:
     log = tmp_path / "events.csv"
     log.write_text("id\n" + "".join(f"{number}\n" for number in range(10_000)))
     source = FollowedFiles(DelimitedReader(select=["id"]), partial(find_files, str(tmp_path)))
@@ -210,7 +212,7 @@ def test_a_folder_may_be_empty_at_first(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("place", ["a folder", "a store"])
-def test_a_renamed_file_keeps_its_name_though_names_were_asked_for_before_it_was_told(
+def test_renamed_file_keeps_its_name_even_if_listed_before_recognition(
     place: str, tmp_path: Path
 ) -> None:
     """A job that starts again looks at its data before it tells which names are in use, and files come meanwhile."""
@@ -232,7 +234,7 @@ def test_a_renamed_file_keeps_its_name_though_names_were_asked_for_before_it_was
         assert len(source.partitions()) == other
 
 
-def test_a_name_that_was_given_out_stays_when_somebody_reads_what_is_gone(tmp_path: Path) -> None:
+def test_assigned_partition_name_is_stable_after_reading_a_deleted_file(tmp_path: Path) -> None:
     old, log = tmp_path / "old.csv", tmp_path / "log.csv"
     old.write_text("id\n1\n")
     source = FollowedFiles(DelimitedReader(), partial(find_files, str(tmp_path)))
@@ -251,7 +253,7 @@ def test_a_name_that_was_given_out_stays_when_somebody_reads_what_is_gone(tmp_pa
     assert source.partitions()[0] == name
 
 
-def test_no_file_is_known_by_half_a_record_that_was_finished_while_it_was_looked_at(
+def test_file_identity_never_depends_on_a_partially_written_record(
     tmp_path: Path,
 ) -> None:
     log = tmp_path / "log.csv"

@@ -49,7 +49,7 @@ def ending_in(path: Path, error: str) -> Callable[[Source], list[EventChunk]]:
     max_examples=25,
     suppress_health_check=[HealthCheck.too_slow, HealthCheck.function_scoped_fixture],
 )
-def test_reading_from_an_offset_is_the_tail_of_reading_everything(
+def test_reading_from_an_offset_returns_the_tail_of_a_full_read(
     name: str, tmp_path: Path, n: int, begin: int, chunk_rows: int
 ) -> None:
     path = tmp_path / f"{n}.{name}"
@@ -99,7 +99,7 @@ def test_a_file_with_a_header_only_has_no_records(name: str, tmp_path: Path) -> 
 
 
 @pytest.mark.parametrize("name", ["csv.gz", "csv.zst", "jsonl.gz"])
-def test_what_lies_before_a_truncation_is_read(name: str, tmp_path: Path) -> None:
+def test_records_before_a_truncation_are_read(name: str, tmp_path: Path) -> None:
     path = tmp_path / f"x.{name}"
     numbers = [i * 2_654_435_761 % 2**32 for i in range(60_000)]
     lines = [json.dumps({"a": x}) if "jsonl" in name else f"{x}" for x in numbers]
@@ -120,7 +120,7 @@ def test_a_truncated_columnar_file_is_an_error(name: str, tmp_path: Path) -> Non
     assert ending_in(path, "damaged or incomplete")(opened(path, 100)) == []
 
 
-def test_a_file_that_is_not_compressed_as_named_is_an_error(tmp_path: Path) -> None:
+def test_compression_that_does_not_match_the_extension_is_an_error(tmp_path: Path) -> None:
     path = tmp_path / "x.csv.gz"
     path.write_text("a,b\n1,2\n")
     assert ending_in(path, "damaged")(files(path, DelimitedReader())) == []
@@ -151,7 +151,7 @@ def test_other_file_systems_are_read(tmp_path: Path) -> None:
         files("nope://x", DelimitedReader())
 
 
-def test_columnar_files_keep_their_types_and_select(tmp_path: Path) -> None:
+def test_columnar_files_keep_their_types_and_support_column_selection(tmp_path: Path) -> None:
     write(tmp_path / "x.parquet", 10)
     write(tmp_path / "x.arrow", 10)
     for source in (
@@ -173,7 +173,7 @@ def test_arrow_columns_outlive_the_reader(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     "name", ["exp [v2]", "what? now", "a::b", "50% of #1", "données à trier", "*", " ", "~", os.fsdecode(b"caf\xe9")]
 )  # fmt: skip
-def test_a_path_that_exists_is_no_pattern(name: str, tmp_path: Path) -> None:
+def test_existing_path_is_not_treated_as_a_glob(name: str, tmp_path: Path) -> None:
     folder = tmp_path / name
     folder.mkdir()
     (tmp_path / "vother").mkdir()
@@ -187,7 +187,7 @@ def test_a_path_that_exists_is_no_pattern(name: str, tmp_path: Path) -> None:
     assert found.span.end == 4
 
 
-def test_names_of_any_bytes_become_text_that_can_be_stored(tmp_path: Path) -> None:
+def test_file_names_with_arbitrary_bytes_become_storable_strings(tmp_path: Path) -> None:
     path = tmp_path / os.fsdecode(b"caf\xe9.csv")
     write(path, 3)
     source = files(path, DelimitedReader(select=["z"]))
@@ -198,7 +198,9 @@ def test_names_of_any_bytes_become_text_that_can_be_stored(tmp_path: Path) -> No
 
 
 @pytest.mark.parametrize("name", READERS)
-def test_columns_that_no_file_has_are_found_before_reading(name: str, tmp_path: Path) -> None:
+def test_columns_missing_from_all_files_are_detected_before_reading(
+    name: str, tmp_path: Path
+) -> None:
     for i, n in enumerate((0, 10)):
         write(tmp_path / f"{i}.{name}", n)
     (tmp_path / f"2.{name}").write_bytes(b"\xff\x00" * 10)
@@ -209,7 +211,7 @@ def test_columns_that_no_file_has_are_found_before_reading(name: str, tmp_path: 
     assert {"a", "b"} <= set(known)
 
 
-def test_a_json_member_is_looked_for_in_all_the_text(tmp_path: Path) -> None:
+def test_json_member_is_searched_for_in_all_lines(tmp_path: Path) -> None:
     lines = [json.dumps({"a": i, "u": {"id": 1}}) for i in range(100_000)]
     (tmp_path / "1.jsonl").write_text("\n".join(lines))
     (tmp_path / "2.jsonl").write_text("\n".join([*lines, json.dumps({"später": 1})]))
@@ -249,7 +251,7 @@ def test_members_of_stored_structs_have_dotted_names(name: str, tmp_path: Path) 
     ("kind", "advice"),
     [("csv.gz", "add .gz"), ("csv.zst", "add .zst"), ("parquet", "format: parquet")],
 )
-def test_a_file_that_is_known_to_be_no_text_is_called_what_it_is(
+def test_binary_file_with_the_wrong_extension_is_reported_with_its_format(
     tmp_path: Path, suffix: str, kind: str, advice: str
 ) -> None:
     write(tmp_path / f"a.{kind}", 5)
@@ -259,7 +261,7 @@ def test_a_file_that_is_known_to_be_no_text_is_called_what_it_is(
 
 
 @pytest.mark.parametrize("suffix", ["parquet", "arrow"])
-def test_a_table_may_name_a_column_twice_if_nobody_reads_it(tmp_path: Path, suffix: str) -> None:
+def test_duplicate_column_is_allowed_if_it_is_not_read(tmp_path: Path, suffix: str) -> None:
     numbers = pa.array([1, 2])
     table = pa.Table.from_arrays([numbers, numbers, numbers], names=["a", "b", "b"])
     path = tmp_path / f"x.{suffix}"
@@ -284,7 +286,7 @@ def test_a_table_may_name_a_column_twice_if_nobody_reads_it(tmp_path: Path, suff
         (b"SQLite format 3\0", "export the table as CSV"),
     ],
 )
-def test_what_is_no_text_is_called_by_its_name(
+def test_text_readers_name_the_format_of_a_binary_file(
     tmp_path: Path, begins: bytes, reported: str
 ) -> None:
     file = tmp_path / "clicks.csv"

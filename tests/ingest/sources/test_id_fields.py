@@ -86,7 +86,7 @@ def described(chunks, ids):
 
 
 @pytest.mark.parametrize("run", [0, *more(range(1, 20))])
-def test_ids_are_read_as_from_strings(tmp_path, monkeypatch, run):
+def test_id_fields_give_the_same_ids_as_strings(tmp_path, monkeypatch, run):
     monkeypatch.setattr(delimited_text, "_LEAST_FOR_IDS", 1)
     print("seed", seed := seed_of(run))
     rng, kinds = random.Random(seed), []  # noqa: S311  # test data

@@ -33,7 +33,7 @@ def column(tmp_path: Path, *values: object) -> Any:
 
 
 @pytest.mark.parametrize("select", [None, ["a"]])
-def test_a_bad_line_is_named_and_the_others_are_kept(
+def test_bad_line_is_reported_and_the_rest_are_kept(
     tmp_path: Path, select: list[str] | None
 ) -> None:
     deep = b"[" * 100_000
@@ -80,19 +80,19 @@ def test_a_bad_line_is_named_and_the_others_are_kept(
         (["2024-01-01", "2024-01-01T00:00:00Z"], pa.string(), None),
     ],
 )
-def test_no_value_is_lost_whatever_a_member_mixes(
+def test_member_with_mixed_types_loses_no_values(
     tmp_path: Path, values: list[object], kind: pa.DataType, found: list[object] | None
 ) -> None:
     made = column(tmp_path, *values)
     assert (made.type, made.to_pylist()) == (kind, values if found is None else found)
 
 
-def test_nan_as_python_writes_it_is_a_number(tmp_path: Path) -> None:
+def test_python_style_nan_is_parsed_as_a_number(tmp_path: Path) -> None:
     found = column(tmp_path, float("nan"), 1.5, float("inf")).to_pylist()
     assert [str(value) for value in found] == ["nan", "1.5", "inf"]
 
 
-def test_a_selected_member_is_null_where_it_is_missing(tmp_path: Path) -> None:
+def test_missing_selected_member_is_null(tmp_path: Path) -> None:
     records = [*[{"a": i} for i in range(5)], {"a": 5, "coupon": "c1"}]
     chunks = read(jsonl_of(tmp_path, *records, select=["a", "coupon"], chunk_rows=4))
     assert [c.columns["coupon"].to_pylist() for c in chunks] == [[None] * 4, [None, "c1"]]
@@ -115,7 +115,7 @@ def test_nested_members_have_dotted_names(tmp_path: Path) -> None:
     assert chunk.columns.schema.names == ["user.id", "user.home.city", "user"]
 
 
-def test_declared_types_reject_what_is_something_else(tmp_path: Path) -> None:
+def test_values_that_do_not_match_the_declared_type_are_rejected(tmp_path: Path) -> None:
     types = {"i": "int", "n": "number", "b": "bool", "s": "string", "l": "ints"}
     good: list[object] = [
         {"i": 1, "n": 1, "b": True, "s": 1, "l": [1, "2"]},
@@ -155,7 +155,7 @@ _VALUES = st.recursive(
     max_examples=200,
     suppress_health_check=[HealthCheck.too_slow, HealthCheck.function_scoped_fixture],
 )
-def test_a_value_means_the_same_wherever_chunks_are_cut(
+def test_values_do_not_depend_on_chunk_boundaries(
     tmp_path: Path, records: list[dict[str, object]], chunk_rows: int
 ) -> None:
     names = ["a", "b", "c.a"]

@@ -56,7 +56,7 @@ def iceberg_table(folder: Path) -> Any:
     return catalog.create_table("d.clicks", schema=CLICKS.schema)
 
 
-def test_of_a_delta_table_the_files_count_that_its_log_names(tmp_path: Path) -> None:
+def test_delta_table_reads_only_the_files_in_its_log(tmp_path: Path) -> None:
     delta = pytest.importorskip("deltalake", reason="deltalake is not installed")
     folder = tmp_path / "clicks of März"
     delta.write_deltalake(str(folder), CLICKS, partition_by=["day", "user"])
@@ -68,7 +68,7 @@ def test_of_a_delta_table_the_files_count_that_its_log_names(tmp_path: Path) -> 
     assert column(source, "day") == [date(2026, 3, 2)] * 4
 
 
-def test_deleted_records_keep_their_places_and_columns_have_the_names_of_the_table(
+def test_deleted_records_keep_their_offsets_and_columns_use_table_names(
     tmp_path: Path,
 ) -> None:
     pytest.importorskip("deltalake", reason="deltalake is not installed")
@@ -84,7 +84,7 @@ def test_deleted_records_keep_their_places_and_columns_have_the_names_of_the_tab
     assert (chunk.offsets.tolist(), chunk.skipped, chunk.span.end) == ([0, 2], 2, 4)
 
 
-def test_of_an_iceberg_table_the_newest_snapshot_counts(tmp_path: Path) -> None:
+def test_iceberg_table_reads_the_newest_snapshot(tmp_path: Path) -> None:
     table = iceberg_table(tmp_path)
     table.append(CLICKS)
     with table.update_schema() as change:
@@ -130,7 +130,7 @@ def test_position_deletes_are_applied_and_equality_deletes_are_rejected(tmp_path
         source_of(add_deletes(DataFileContent.EQUALITY_DELETES), "at")
 
 
-def test_who_has_read_the_folder_as_plain_files_goes_on(tmp_path: Path) -> None:
+def test_job_that_read_the_folder_as_plain_files_can_resume(tmp_path: Path) -> None:
     delta = pytest.importorskip("deltalake", reason="deltalake is not installed")
     delta.write_deltalake(str(tmp_path), CLICKS)
     [file] = tmp_path.glob("*.parquet")
@@ -156,7 +156,7 @@ def test_who_has_read_the_folder_as_plain_files_goes_on(tmp_path: Path) -> None:
         (".hoodie/hoodie.properties", "is a Hudi table.* export the training data to plain"),
     ],
 )
-def test_a_table_that_cannot_be_read_is_rejected_by_name(
+def test_unreadable_table_is_named_in_the_error(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, log: str, reported: str
 ) -> None:
     for library in ("deltalake", "pyiceberg.table.metadata"):
@@ -175,7 +175,7 @@ def test_a_table_that_cannot_be_read_is_rejected_by_name(
         find_files(str(table))
 
 
-def test_a_table_is_not_followed(tmp_path: Path) -> None:
+def test_table_cannot_be_followed(tmp_path: Path) -> None:
     delta = pytest.importorskip("deltalake", reason="deltalake is not installed")
     delta.write_deltalake(str(tmp_path), CLICKS)
     source = {"format": "parquet", "path": str(tmp_path), "follow": True}
@@ -294,7 +294,7 @@ def test_the_catalog_or_a_named_file_decides_which_version_is_current(
         read_by_job("d.views", catalog={"name": "shop", **settings})
 
 
-def test_the_highest_version_of_a_file_system_table_is_certain(
+def test_file_system_table_uses_its_highest_version_without_a_warning(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     table = iceberg_table(tmp_path)

@@ -40,13 +40,13 @@ def prices(tmp_path: Path, texts: list[str], marks: NumberSeparators | None = No
         (",", None, ["1,5e3", "unknown"], ["1.5e3", "unknown"]),
     ],
 )  # fmt: skip
-def test_numbers_are_read_by_the_marks_that_a_job_says(
+def test_numbers_are_parsed_with_the_configured_separators(
     tmp_path: Path, decimal: str | None, thousands: str | None, written: list[str], plain: list[str]
 ) -> None:
     assert prices(tmp_path, written, NumberSeparators(decimal, thousands)) == plain
 
 
-def test_a_number_with_another_decimal_sign_is_none(tmp_path: Path) -> None:
+def test_number_with_another_decimal_separator_is_invalid(tmp_path: Path) -> None:
     assert prices(tmp_path, ["12.5", "12,5"], NumberSeparators(",", ".")) == [
         "12.5 (the decimal sign is ,)",
         "12.5",
@@ -61,7 +61,7 @@ def test_a_number_with_another_decimal_sign_is_none(tmp_path: Path) -> None:
         (["2.296", "967", "2.900", "426"] * 5, "source.thousands: '.'"),
     ],
 )
-def test_numbers_that_can_hardly_mean_what_they_seem_to_are_rejected(
+def test_numbers_that_look_localized_are_rejected_with_the_setting_to_use(
     tmp_path: Path, written: list[str], setting: str
 ) -> None:
     with pytest.raises(SourceError, match=setting):
@@ -78,15 +78,15 @@ def test_numbers_that_can_hardly_mean_what_they_seem_to_are_rejected(
         ["1,234", "5"],
     ],
 )
-def test_plain_numbers_stay_as_they_are(tmp_path: Path, written: list[str]) -> None:
+def test_plain_numbers_are_unchanged(tmp_path: Path, written: list[str]) -> None:
     assert prices(tmp_path, written) == written
 
 
-def test_one_sign_cannot_mean_both() -> None:
+def test_decimal_and_thousands_separators_must_differ() -> None:
     with pytest.raises(SourceSpecError, match="both"):
         NumberSeparators(",", ",")
 
 
-def test_numbers_that_are_no_text_are_left_alone() -> None:
+def test_non_string_numbers_are_unchanged() -> None:
     column = pa.RecordBatch.from_pydict({"price": [1.5]})
     NumberNormalizer(["price"], NumberSeparators()).check(None, column)  # type: ignore[arg-type]

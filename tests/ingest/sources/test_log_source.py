@@ -39,7 +39,7 @@ def test_small_appends_are_read_together_and_large_ones_in_parts(tmp_path: Path)
         list(source.read(partition, 101))
 
 
-def test_a_live_source_goes_on_as_the_log_grows(tmp_path: Path) -> None:
+def test_live_source_continues_as_the_log_grows(tmp_path: Path) -> None:
     with writer(tmp_path) as log:
         log.append(numbered(0, 3))
         source = LogSource(tmp_path)
@@ -52,7 +52,7 @@ def test_a_live_source_goes_on_as_the_log_grows(tmp_path: Path) -> None:
         assert until_quiet(chunks) == list(range(3, 200))
 
 
-def test_waiting_ends_with_the_next_record(tmp_path: Path) -> None:
+def test_wait_returns_when_a_record_arrives(tmp_path: Path) -> None:
     with writer(tmp_path) as log:
         local_writers.closed(log.identity)  # as if another process wrote it
         pauses: list[float] = []
@@ -99,7 +99,7 @@ def test_a_writer_of_this_process_wakes_its_readers_until_it_closes(tmp_path: Pa
         assert grown is None
 
 
-def test_what_is_no_longer_read_ends_no_waiting(tmp_path: Path) -> None:
+def test_closed_reader_does_not_end_a_wait_early(tmp_path: Path) -> None:
     with writer(tmp_path) as log:
         pauses: list[float] = []
         source = LogSource(tmp_path, pause=pauses.append)
@@ -113,7 +113,7 @@ def test_what_is_no_longer_read_ends_no_waiting(tmp_path: Path) -> None:
         assert sum(pauses) == pytest.approx(0.1)
 
 
-def test_a_log_that_nobody_has_written_to_yet_can_be_followed_but_not_read(tmp_path: Path) -> None:
+def test_unwritten_log_can_be_followed_but_not_read(tmp_path: Path) -> None:
     with pytest.raises(SourceError, match="holds no log"):
         LogSource(tmp_path / "clicks", follow=False)
     source = LogSource(tmp_path / "clicks")
@@ -125,7 +125,7 @@ def test_a_log_that_nobody_has_written_to_yet_can_be_followed_but_not_read(tmp_p
     assert until_quiet(chunks) == [0]
 
 
-def test_columns_are_those_asked_for_whatever_was_appended(tmp_path: Path) -> None:
+def test_requested_columns_are_returned_whatever_was_appended(tmp_path: Path) -> None:
     with writer(tmp_path) as log:
         log.append(pa.record_batch({"a": pa.array([1]), "user": pa.array([{"id": "x"}])}))
         log.append(pa.record_batch({"a": pa.array([2.5]), "b": pa.array([True])}))
@@ -135,7 +135,7 @@ def test_columns_are_those_asked_for_whatever_was_appended(tmp_path: Path) -> No
     assert set(source.known_columns()) == {"a", "b", "user", "user.id"}
 
 
-def test_a_partition_keeps_its_name_and_place_when_the_beginning_of_its_log_is_gone(
+def test_partition_keeps_its_name_and_offsets_after_retention(
     tmp_path: Path,
 ) -> None:
     settings = LogSettings(segment_bytes=2_000, retention=Retention(size_bytes=4_000))
@@ -161,7 +161,7 @@ def test_a_partition_keeps_its_name_and_place_when_the_beginning_of_its_log_is_g
     assert numbers(chunks, 50) == list(range(first, 400))
 
 
-def test_a_partition_may_begin_at_the_present_end(tmp_path: Path) -> None:
+def test_partition_can_start_at_the_current_end_of_the_log(tmp_path: Path) -> None:
     with writer(tmp_path) as log:
         log.append(numbered(0, 10))
         source = LogSource(tmp_path, begin="end")
@@ -192,7 +192,7 @@ def test_numbered_logs_in_a_folder_are_partitions(tmp_path: Path) -> None:
     assert [numbers(source.read(name, 0)) for name in source.partitions()] == [[5]] * 4
 
 
-def test_damage_ends_the_source_with_its_place_or_is_passed_over(tmp_path: Path) -> None:
+def test_corruption_ends_the_source_with_its_position_or_is_skipped(tmp_path: Path) -> None:
     with writer(tmp_path, LogSettings()) as log:
         for n in range(20):
             log.append(numbered(n))

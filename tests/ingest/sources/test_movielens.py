@@ -32,7 +32,7 @@ def test_movielens_is_joined_and_ordered_by_time(tmp_path: Path) -> None:
     assert found[1]["gender"] is None
 
 
-def test_movielens_atomic_files_come_out_alike(tmp_path: Path) -> None:
+def test_movielens_atomic_files_give_the_same_records(tmp_path: Path) -> None:
     inter = "user_id:token\titem_id:token\trating:float\ttimestamp:float\n1\t10\t5\t300\n"
     (tmp_path / "ml.inter").write_text(inter)
     (tmp_path / "ml.user").write_text(
@@ -51,7 +51,7 @@ def test_movielens_atomic_files_come_out_alike(tmp_path: Path) -> None:
     }  # fmt: skip
 
 
-def test_movietweetings_needs_no_companions(tmp_path: Path) -> None:
+def test_movietweetings_needs_no_companion_files(tmp_path: Path) -> None:
     (tmp_path / "ratings.dat").write_text("1::0054890::9::20\n2::1408101::10::10\n")
     found = rows(open_movietweetings(str(tmp_path / "ratings.dat")))
     assert [row["movie_id"] for row in found] == ["1408101", "0054890"]
@@ -64,7 +64,7 @@ def test_a_folder_of_several_rating_files_is_rejected(tmp_path: Path) -> None:
         open_movielens(str(tmp_path))
 
 
-def test_real_movielens_1m() -> None:
+def test_real_movielens_1m_data_is_read() -> None:
     source = open_movielens(data_file("movielens-1m-half/ratings.dat.gz"))
     chunks = everything(source)
     table = pa.Table.from_batches([chunk.columns for chunk in chunks])
@@ -77,12 +77,12 @@ def test_real_movielens_1m() -> None:
     assert tail.columns.equals(table.slice(487_000).combine_chunks().to_batches()[0])
 
 
-def test_real_movielens_100k() -> None:
+def test_real_movielens_100k_data_is_read() -> None:
     chunks = everything(open_movielens(data_file("movielens-100k/ml-100k.inter.gz")))
     assert sum(chunk.columns.num_rows for chunk in chunks) == 100_000
     assert all(chunk.columns["occupation"].null_count == 0 for chunk in chunks)
 
 
-def test_real_movietweetings() -> None:
+def test_real_movietweetings_data_is_read() -> None:
     chunks = everything(open_movietweetings(data_file("movietweetings/ratings.dat.gz")))
     assert sum(chunk.columns.num_rows for chunk in chunks) == 141_695

@@ -49,7 +49,7 @@ values = st.recursive(
     st.sampled_from(sorted(LAYOUTS)),
     st.integers(1, 40),
 )
-def test_objects_get_the_lines_that_they_lack(
+def test_missing_newlines_are_inserted_between_objects(
     records: list[Any], layout: str, block_bytes: int
 ) -> None:
     text = LAYOUTS[layout](records).encode()
@@ -60,7 +60,7 @@ def test_objects_get_the_lines_that_they_lack(
 
 @pytest.mark.parametrize("layout", LAYOUTS)
 @pytest.mark.parametrize("suffix", ["jsonl", "json.gz"])
-def test_a_record_has_its_ordinal_however_objects_are_laid_out(
+def test_record_offset_does_not_depend_on_object_layout(
     tmp_path: Path, layout: str, suffix: str
 ) -> None:
     path = tmp_path / f"x.{suffix}"
@@ -73,7 +73,7 @@ def test_a_record_has_its_ordinal_however_objects_are_laid_out(
         assert not rejected
 
 
-def test_an_object_that_is_never_closed_costs_itself(tmp_path: Path) -> None:
+def test_unclosed_object_is_the_only_one_rejected(tmp_path: Path) -> None:
     texts = [json.dumps({"id": i, "text": "x"}) for i in range(30)]
     texts[3] = '{"id": 3, "text": {"x": '
     texts[20] = '{"id": 20, "text": "x'
@@ -87,7 +87,7 @@ def test_an_object_that_is_never_closed_costs_itself(tmp_path: Path) -> None:
     ]
 
 
-def test_an_object_beyond_the_limit_costs_itself(tmp_path: Path) -> None:
+def test_oversized_object_is_the_only_one_rejected(tmp_path: Path) -> None:
     path = tmp_path / "x.json"
     long = {"id": 1, "text": "x" * 3_000_000}
     path.write_text(json.dumps([{"id": 0}, long, {"id": 2}, {"id": 3}]))
@@ -114,7 +114,7 @@ def test_an_empty_array_has_no_records(tmp_path: Path) -> None:
     assert read(files(path, JsonLinesReader(select=["id"]))) == []
 
 
-def test_objects_without_line_ends_are_followed_as_they_are_appended(tmp_path: Path) -> None:
+def test_objects_without_newlines_are_followed_as_they_are_appended(tmp_path: Path) -> None:
     path = tmp_path / "x.json"
     path.write_text('{"id": 0}{"id": 1}{"id"')
     source = FollowedFiles(JsonLinesReader(select=["id"]), lambda: find_files(str(path)))
@@ -133,7 +133,7 @@ def test_objects_without_line_ends_are_followed_as_they_are_appended(tmp_path: P
     assert next(chunks).columns["id"].to_pylist() == [3, 4]
 
 
-def test_records_of_a_stream_come_as_soon_as_they_have_ended() -> None:
+def test_streamed_records_are_emitted_as_soon_as_they_are_complete() -> None:
     taken: list[bytes] = []
 
     def stream() -> Iterator[bytes]:

@@ -29,7 +29,7 @@ def ordered(tmp_path: Path, text: str) -> tuple[list[str], list[tuple[int, str]]
     return values, [(r.offset, r.reason) for chunk in chunks for r in chunk.rejected]
 
 
-def test_ordering_is_numeric_stable_and_puts_the_rejected_last(tmp_path: Path) -> None:
+def test_sort_is_numeric_and_stable_with_rejected_records_last(tmp_path: Path) -> None:
     values, rejected = ordered(tmp_path, "100,a\n9,b\nx,c\n100,d\nbad\n-1,e\n,f\n")
     assert values == ["e", "b", "a", "d"]
     assert rejected == [
@@ -39,17 +39,17 @@ def test_ordering_is_numeric_stable_and_puts_the_rejected_last(tmp_path: Path) -
     ]
 
 
-def test_fractions_and_iso_times_are_ordered(tmp_path: Path) -> None:
+def test_floats_and_iso_times_are_sorted(tmp_path: Path) -> None:
     assert ordered(tmp_path, "10.5,a\n9,b\n1e1,c\n")[0] == ["b", "c", "a"]
     assert ordered(tmp_path, "2024-10-02T00:00Z,a\n2024-09-30T00:00Z,b\n")[0] == ["b", "a"]
 
 
-def test_times_of_several_zones_are_ordered(tmp_path: Path) -> None:
+def test_times_in_different_time_zones_are_sorted(tmp_path: Path) -> None:
     text = "2024-03-14T10:30:00+02:00,b\n2024-03-14T09:00:00Z,c\n2024-03-14T03:00:00-05:00,a\n"
     assert ordered(tmp_path, text)[0] == ["a", "b", "c"]
 
 
-def test_records_that_are_passed_over_have_a_place_behind_the_others(tmp_path: Path) -> None:
+def test_skipped_records_are_sorted_last(tmp_path: Path) -> None:
     class Without(DelimitedReader):
         """Passes every second record over."""
 
@@ -67,7 +67,7 @@ def test_records_that_are_passed_over_have_a_place_behind_the_others(tmp_path: P
     assert chunk.columns["v"].to_pylist() == ["c", "a"]
 
 
-def test_ordering_by_a_column_that_is_not_there_is_an_error(tmp_path: Path) -> None:
+def test_sorting_by_a_missing_column_is_an_error(tmp_path: Path) -> None:
     (tmp_path / "x.csv").write_text("t,v\n1,2\n")
     with pytest.raises(SourceError, match="no column 'z' to order by; there are t, v"):
         read(files(tmp_path / "x.csv", OrderedReader(DelimitedReader(), "z")))
@@ -79,7 +79,7 @@ def test_ordering_by_lists_is_an_error(tmp_path: Path) -> None:
         read(files(tmp_path / "x.jsonl", OrderedReader(JsonLinesReader(), "t")))
 
 
-def test_members_of_changing_types_are_ordered(tmp_path: Path) -> None:
+def test_members_with_mixed_types_are_sorted(tmp_path: Path) -> None:
     (tmp_path / "x.jsonl").write_text('{"t": 10}\n{"t": 9.5}\n{"t": "11"}\n{"t": 2, "v": 1}\n')
     reader = OrderedReader(JsonLinesReader(chunk_rows=1), "t")
     (chunk,) = read(files(tmp_path / "x.jsonl", reader))

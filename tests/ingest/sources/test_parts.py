@@ -46,7 +46,7 @@ def left(found: FileSource, learned: Mapping[str, int]) -> list[list[int]]:
     ]
 
 
-def test_what_is_appended_comes_after_what_was_there_each_sorted_by_itself(tmp_path: Path) -> None:
+def test_appended_records_are_sorted_separately_after_the_existing_ones(tmp_path: Path) -> None:
     write(tmp_path, [30, 10, 20])
     [first] = source(tmp_path, {}).partitions()
     write(tmp_path, [30, 10, 20, 25, 5])
@@ -65,7 +65,7 @@ def test_a_file_that_grows_while_it_is_read_keeps_its_order(tmp_path: Path) -> N
     assert left(found, {name: 1}) == [[20, 30]]
 
 
-def test_positions_in_the_whole_file_go_on_rightly(tmp_path: Path) -> None:
+def test_legacy_whole_file_positions_resume_correctly(tmp_path: Path) -> None:
     """Versions before sorted all there was, and called the partition after the file."""
     write(tmp_path, [30, 10, 20])
     [name] = source(tmp_path, {}, is_sorted=False).partitions()
@@ -81,7 +81,7 @@ def test_positions_in_the_whole_file_go_on_rightly(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("is_sorted", [True, False])
-def test_order_by_may_come_and_go(tmp_path: Path, is_sorted: bool) -> None:
+def test_order_by_can_be_added_or_removed_between_runs(tmp_path: Path, is_sorted: bool) -> None:
     write(tmp_path, [30, 10, 20])
     [name] = source(tmp_path, {}, is_sorted=is_sorted).partitions()
     learned = {name: 3}

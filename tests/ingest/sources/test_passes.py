@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     from trilith.ps.store.manifest import Skips
 
 
-def test_a_pass_reads_the_same_records_under_names_of_its_own() -> None:
+def test_each_pass_reads_the_same_records_under_its_own_partition_names() -> None:
     source = ListSource({"a": 7, "b": 5}, [3], frozenset({2}))
     again = SourcePass(source, 2)
     assert again.partitions() == ["a#2", "b#2"]
@@ -32,7 +32,7 @@ def test_a_pass_reads_the_same_records_under_names_of_its_own() -> None:
                 assert {r.partition for r in other.rejected} <= {f"{name}#2"}
 
 
-def test_a_skip_of_a_partition_holds_in_every_pass() -> None:
+def test_skipped_range_applies_to_every_pass() -> None:
     skips: Skips = {"a": ((2, 4),), "a#2": ((3, 6),)}
     assert skips_in_pass(skips, 0) == skips
     found: dict[str, list[int]] = {}

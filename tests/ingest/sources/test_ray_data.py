@@ -86,7 +86,7 @@ def chunks(source: Source, partition: str, begin: int) -> list[tuple[int, int, d
         ("c.parquet", 0),
     ],
 )
-def test_chunks_are_those_of_the_plain_reader_from_anywhere(
+def test_chunks_match_the_plain_reader_from_any_offset(
     folder: Path, partition: str, begin: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(ray_data, "_TASK_BYTES", 1 << 14)
@@ -99,7 +99,7 @@ def test_chunks_are_those_of_the_plain_reader_from_anywhere(
 
 @pytest.mark.system
 @pytest.mark.usefixtures("_connected")
-def test_a_reader_that_stops_early_leaves_nothing_that_hinders_the_next(folder: Path) -> None:
+def test_reader_that_stops_early_does_not_block_the_next(folder: Path) -> None:
     source = files(folder, RayDataParquetReader(chunk_rows=10))
     for _ in range(3):
         reading = source.read("b.parquet", 5)
@@ -110,7 +110,7 @@ def test_a_reader_that_stops_early_leaves_nothing_that_hinders_the_next(folder: 
 
 @pytest.mark.system
 @pytest.mark.usefixtures("_connected")
-def test_files_that_cannot_be_read_are_told_of_by_name(folder: Path, tmp_path: Path) -> None:
+def test_unreadable_files_are_reported_by_name(folder: Path, tmp_path: Path) -> None:
     whole = (folder / "a.parquet").read_bytes()
     (tmp_path / "cut.parquet").write_bytes(whole[:-9])
     # The footer is whole, and a page of the last group is not.
@@ -126,7 +126,9 @@ def test_files_that_cannot_be_read_are_told_of_by_name(folder: Path, tmp_path: P
         list(files(folder, RayDataParquetReader(select=["nothing"])).read("c.parquet", 0))
 
 
-def test_off_a_cluster_it_says_what_to_do(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_error_outside_a_cluster_suggests_a_fix(
+    folder: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     import ray
 
     monkeypatch.setattr(ray, "is_initialized", lambda: False)

@@ -48,9 +48,7 @@ def table(source: Source, partition: str = "synthetic-0", begin: int = 0) -> pa.
 @pytest.mark.parametrize("kind", KINDS)
 @given(begin=st.integers(0, 49), seed=st.integers(0, 2**63 - 1))
 @settings(max_examples=20)
-def test_a_record_depends_on_the_seed_and_its_number_alone(
-    kind: str, begin: int, seed: int
-) -> None:
+def test_record_depends_only_on_the_seed_and_its_index(kind: str, begin: int, seed: int) -> None:
     options: dict[str, Any] = {"records": 50, "seed": seed, "malformed_share": 0.2}
     whole = list(KINDS[kind](**options).read("synthetic-0", 0))
     tail = list(KINDS[kind](**options).read("synthetic-0", begin))
@@ -71,7 +69,7 @@ def test_a_record_depends_on_the_seed_and_its_number_alone(
 
 
 @pytest.mark.parametrize("kind", KINDS)
-def test_partitions_deal_out_one_and_the_same_stream(kind: str) -> None:
+def test_partitions_split_the_same_stream(kind: str) -> None:
     single = table(KINDS[kind](records=50)).to_pylist()
     three = KINDS[kind](records=50, partitions=3)
     dealt = [table(three, partition).to_pylist() for partition in three.partitions()]
@@ -95,7 +93,7 @@ def test_the_click_rate_is_the_mean_true_probability_and_the_oracle_is_good() ->
         assert clicks[mask].mean() == pytest.approx(truth[mask].mean(), abs=0.015)
 
 
-def test_ids_come_and_go_and_their_space_grows() -> None:
+def test_ids_churn_and_the_id_space_grows() -> None:
     spec = ClickStreamSpec(records=120_000, records_per_s=10.0, item_life_s=3_000.0)
     items = table(SyntheticClicks(spec))["item_id"].to_numpy()
     first, last = set(items[:20_000].tolist()), set(items[-20_000:].tolist())
@@ -110,7 +108,7 @@ def test_event_time_advances_at_the_given_rate() -> None:
     assert times[1_000].as_py() - times[0].as_py() == 20_000_000
 
 
-def test_malformed_records_come_at_their_share() -> None:
+def test_malformed_records_occur_at_the_configured_rate() -> None:
     source = SyntheticClicks(ClickStreamSpec(records=10_000, malformed_share=0.05))
     n = sum(len(chunk.rejected) for chunk in source.read("synthetic-0", 0))
     assert 400 < n < 600
@@ -130,12 +128,12 @@ def test_the_columns_are_as_documented() -> None:
     assert found["I13"].type == pa.float32()
 
 
-def test_an_endless_stream_can_be_left() -> None:
+def test_endless_stream_can_be_read_from_any_offset() -> None:
     stream = SyntheticClicks(chunk_rows=10).read("synthetic-0", 10**9)
     assert next(stream).span.begin == 10**9
 
 
-def test_zipf_ranks_follow_their_law() -> None:
+def test_zipf_ranks_follow_the_zipf_distribution() -> None:
     u = (np.arange(200_000) + 0.5) / 200_000
     for exponent in (0.8, 1.0, 1.2):
         ranks = np.array([zipf_rank(x, 1_000.0, exponent) for x in u[::20]])
@@ -148,7 +146,7 @@ def test_zipf_ranks_follow_their_law() -> None:
         assert below == pytest.approx(density[x < 32].sum() / density.sum(), abs=0.01)
 
 
-def test_draws_have_the_moments_they_should() -> None:
+def test_random_draws_have_the_expected_moments() -> None:
     bits = np.random.default_rng(1).integers(0, 2**64, 20_000, np.uint64)
     z = np.array([normal(b) for b in bits])
     u = np.array([uniform(b) for b in bits])
@@ -169,7 +167,7 @@ def test_draws_have_the_moments_they_should() -> None:
         {"item_life_s": 0.0},
     ],
 )
-def test_impossible_streams_are_rejected(spec: dict[str, float]) -> None:
+def test_invalid_stream_specs_are_rejected(spec: dict[str, float]) -> None:
     with pytest.raises(SourceSpecError):
         ClickStreamSpec(**spec)  # type: ignore[arg-type]
 

@@ -231,7 +231,7 @@ def test_new_rows_are_found_after_maintenance(
     assert sorted([*first, *runs.run()]) == list(range(30, 36))
 
 
-def test_late_rows_are_not_lost_if_they_cannot_be_told_from_old_ones(tmp_path: Path) -> None:
+def test_late_rows_indistinguishable_from_old_ones_are_not_lost(tmp_path: Path) -> None:
     lake = Delta(tmp_path)
     runs = trained_and_compacted(lake, [26, 32], timed=True)
     lake.vacuum()
@@ -250,7 +250,7 @@ def test_the_rest_of_a_vacuumed_file_is_not_lost(tmp_path: Path, timed: bool) ->
     assert ("Skipping 4 rows" if timed else "are trained on again") in runs.notes[0]
 
 
-def test_a_repeated_row_is_new(tmp_path: Path) -> None:
+def test_repeated_row_counts_as_new(tmp_path: Path) -> None:
     assert trained_and_compacted(Delta(tmp_path), [10, 10], timed=True).run() == [10, 10]
 
 

@@ -44,7 +44,7 @@ def log_of(folder: Path, reader: Reader) -> FileSource:
 @pytest.mark.parametrize("kind", LOG)
 @pytest.mark.parametrize("name", STRANGERS)
 @pytest.mark.parametrize("place", ["0-", "z-"])
-def test_a_file_that_is_no_part_of_the_log_is_named_once_and_passed_over(
+def test_unrelated_file_is_reported_once_and_skipped(
     tmp_path: Path, caplog: pytest.LogCaptureFixture, kind: str, name: str, place: str
 ) -> None:
     reader, text = LOG[kind]
@@ -58,7 +58,7 @@ def test_a_file_that_is_no_part_of_the_log_is_named_once_and_passed_over(
     assert "is skipped" in reported[0]
 
 
-def test_checksums_of_other_files_are_told_in_one_line(
+def test_checksum_files_are_reported_in_one_line(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     for day in range(3):
@@ -72,7 +72,7 @@ def test_checksums_of_other_files_are_told_in_one_line(
     assert reported.startswith("skipping 3 checksum files, such as ")
 
 
-def test_other_files_among_parquet_are_passed_over_and_a_damaged_one_is_an_error(
+def test_non_parquet_files_are_skipped_and_corrupt_parquet_is_an_error(
     tmp_path: Path,
 ) -> None:
     table = pa.table({"at": [1], "user": ["a"], "clicked": [0]})
@@ -86,14 +86,14 @@ def test_other_files_among_parquet_are_passed_over_and_a_damaged_one_is_an_error
         rows(log_of(tmp_path, ParquetReader(select=WANTED)))
 
 
-def test_a_part_of_the_log_without_its_header_is_an_error(tmp_path: Path) -> None:
+def test_log_file_without_its_header_is_an_error(tmp_path: Path) -> None:
     (tmp_path / "day-1.csv").write_text("at,user,clicked\n1,a,0\n")
     (tmp_path / "day-2.csv").write_text("2,b,0\n3,c,1\n")
     with pytest.raises(SourceError, match="set header: false"):
         rows(log_of(tmp_path, LOG["csv"][0]))
 
 
-def test_a_file_without_any_label_is_a_part_where_only_the_label_counts(tmp_path: Path) -> None:
+def test_file_without_the_label_column_is_still_part_of_the_log(tmp_path: Path) -> None:
     (tmp_path / "day-1.jsonl").write_text('{"at": 1, "user": "a", "clicked": 1}\n')
     (tmp_path / "day-2.jsonl").write_text('{"at": 2, "user": "b"}\n')
     found = find_files(str(tmp_path))
@@ -101,14 +101,14 @@ def test_a_file_without_any_label_is_a_part_where_only_the_label_counts(tmp_path
     assert [row["user"] for row in rows(FileSource(found, reader))] == ["a", "b"]
 
 
-def test_where_nothing_fits_it_is_an_error(tmp_path: Path) -> None:
+def test_source_without_a_matching_file_is_an_error(tmp_path: Path) -> None:
     (tmp_path / "users.csv").write_text("id,country\na,DE\n")
     with pytest.raises(SourceError, match="has no column at, user, clicked"):
         rows(log_of(tmp_path, LOG["csv"][0]))
 
 
 @pytest.mark.parametrize("other", ["user_id", "userId", "the user"])
-def test_a_column_that_a_file_calls_otherwise_is_told_with_its_likely_name(
+def test_renamed_column_is_reported_with_its_likely_name(
     tmp_path: Path, caplog: pytest.LogCaptureFixture, other: str
 ) -> None:
     (tmp_path / "day-1.csv").write_text("at,user,shop_user,clicked\n1,a,s,0\n")
@@ -121,7 +121,7 @@ def test_a_column_that_a_file_calls_otherwise_is_told_with_its_likely_name(
     assert [note in (note_of(head) or "") for head in heads] == [False, True]
 
 
-def test_a_parquet_column_in_capitals_is_told(
+def test_uppercase_parquet_column_is_reported(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     for day, name in enumerate(("user", "USER")):
@@ -131,7 +131,7 @@ def test_a_parquet_column_in_capitals_is_told(
     assert "day-1.parquet has no column user; it has USER," in caplog.text
 
 
-def test_a_column_that_came_later_is_nothing_to_tell(
+def test_column_added_in_later_files_is_not_reported(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     (tmp_path / "day-1.csv").write_text("at,clicked,shop\n1,0,s\n")

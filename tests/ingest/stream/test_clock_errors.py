@@ -67,7 +67,7 @@ def wrong(times: I64) -> list[int]:
 @pytest.mark.parametrize(
     "rows", [[0], [599], [597], [0, 1, 2, 300, 302, 598, 599], list(range(200, 220))]
 )
-def test_times_that_are_ahead_get_the_time_of_a_neighbour(
+def test_future_times_are_replaced_by_a_neighboring_time(
     error: int, step_s: int, rows: list[int]
 ) -> None:
     true = log(600, step_s)
@@ -81,7 +81,7 @@ def test_times_that_are_ahead_get_the_time_of_a_neighbour(
     ).all()
 
 
-def test_errors_of_all_sizes_and_both_signs_are_found_from_any_position() -> None:
+def test_clock_errors_of_any_size_and_sign_are_detected_from_any_position() -> None:
     times = log(3_000)
     ahead = {5: 2 * HOUR, 1_200: 50 * YEAR, 1_201: 2 * HOUR, 1_500: 20 * DAY, 2_999: 2 * HOUR}
     times[list(ahead)] += list(ahead.values())
@@ -92,7 +92,7 @@ def test_errors_of_all_sizes_and_both_signs_are_found_from_any_position() -> Non
         assert (judged(times, chunk, begin=begin) == whole[begin:]).all()
 
 
-def test_the_last_slate_counts_as_one_time() -> None:
+def test_last_slate_counts_as_a_single_timestamp() -> None:
     times = log(1_000, slate=20)
     times[-20:] += 2 * HOUR
     assert wrong(judged(times)) == list(range(980, 1_000))
@@ -116,7 +116,7 @@ def test_the_wall_clock_decides_at_the_end_of_a_live_stream() -> None:
     assert judged(first, 1, live=True).tolist() == [NO_TIME, *first[1:]]
 
 
-def test_a_file_with_only_a_future_record_is_not_believed() -> None:
+def test_file_with_only_a_future_record_is_not_trusted() -> None:
     source = timed_source({"2026": log(50).tolist(), "2076": [START + 50 * YEAR]}, [64])
     reader = StreamReader(
         source, TIMED, columns=(), batch_size=64, max_jump_us=30 * DAY, clock=ManualClock(NOW)
@@ -148,7 +148,7 @@ def test_ordinary_logs_keep_all_their_times(name: str) -> None:
     assert wrong(judged(ordinary_logs()[name])) == []
 
 
-def test_counters_are_compared_with_counters() -> None:
+def test_count_only_records_are_compared_only_with_each_other() -> None:
     is_counter = np.arange(2_000) % 10 == 0
     times = log(2_000) - ~is_counter * DAY
     times[1_000] += 2 * HOUR
@@ -180,6 +180,6 @@ def test_times_in_a_larger_unit_are_rejected_with_that_unit(
     assert reasons(values, declared) == [reason] * 3
 
 
-def test_one_time_in_another_unit_is_rejected_unless_the_source_counts_from_zero() -> None:
+def test_single_time_in_another_unit_is_rejected_unless_times_start_at_zero() -> None:
     assert len(reasons([1_772_445_600_000, 1_772_445_601, 1_772_445_602_000], "ms")) == 1
     assert reasons([n * 100_000_000 for n in range(30)], "ms") == []

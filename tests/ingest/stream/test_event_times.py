@@ -69,7 +69,7 @@ def log_of(seed: int, records: int, skew_s: int = 0) -> I64:
 
 
 @given(seed=seeds, records=st.integers(2, 300), places=st.sets(st.integers(0, 299), max_size=2))
-def test_absurd_times_are_found_wherever_they_are(
+def test_outlier_times_are_detected_at_any_position(
     seed: int, records: int, places: set[int]
 ) -> None:
     """The first, the last, any between, and two of them where there are enough others."""
@@ -83,7 +83,7 @@ def test_absurd_times_are_found_wherever_they_are(
 
 @given(seed=seeds, begin=st.integers(0, 2_500), length=st.integers(1, 500), skew=st.integers(0, 60))
 @settings(max_examples=50)
-def test_bursts_of_absurd_times_are_seen_through(
+def test_bursts_of_outlier_times_are_detected(
     seed: int, begin: int, length: int, skew: int
 ) -> None:
     times = log_of(seed, begin + length + 1_024, skew)
@@ -93,7 +93,7 @@ def test_bursts_of_absurd_times_are_seen_through(
 
 @given(seed=seeds, share=st.floats(0, 0.1))
 @settings(max_examples=30)
-def test_one_absurd_time_in_ten_is_found(seed: int, share: float) -> None:
+def test_one_outlier_time_in_ten_is_detected(seed: int, share: float) -> None:
     times = log_of(seed, 3_000, skew_s=300)
     absurd = np.random.default_rng((seed, 1)).random(3_000) < share
     # At the end a few of them would be a majority.
@@ -109,7 +109,7 @@ def test_one_absurd_time_in_ten_is_found(seed: int, share: float) -> None:
     days=st.integers(31, 9_000),
 )
 @settings(max_examples=50)
-def test_after_a_real_gap_the_stream_goes_on_with_the_first_record(
+def test_stream_continues_with_the_first_record_after_a_real_gap(
     seed: int, before: int, after: int, days: int
 ) -> None:
     times = log_of(seed, before + after, skew_s=300)
@@ -119,12 +119,12 @@ def test_after_a_real_gap_the_stream_goes_on_with_the_first_record(
 
 @given(seed=seeds, records=st.integers(64, 3_000), years=st.integers(1, 20))
 @settings(max_examples=50)
-def test_a_partition_without_order_loses_nothing(seed: int, records: int, years: int) -> None:
+def test_unordered_partition_loses_nothing(seed: int, records: int, years: int) -> None:
     times = np.random.default_rng(seed).integers(0, years * 365, records) * DAY
     assert disbelieved(times) == set()
 
 
-def test_without_a_limit_every_time_is_believed() -> None:
+def test_every_time_is_accepted_without_a_limit() -> None:
     times = [*log_of(1, 50).tolist(), ABSURD, 0]
     found = read(timed_source({"p": times}), max_jump_us=None)
     assert [time for timed_chunk in found for time in timed_chunk.event_ts_us.tolist()] == times
@@ -143,7 +143,7 @@ mixed = st.lists(
     bad=st.frozensets(st.integers(0, 70), max_size=60),
 )
 @settings(max_examples=200)
-def test_verdicts_depend_on_neither_chunks_nor_where_reading_begins(
+def test_outlier_detection_is_independent_of_chunks_and_start_offset(
     times: list[int | None], ahead: int, chunks: list[int], begin: int, bad: frozenset[int]
 ) -> None:
     """So a stream that is resumed or read again is judged the same."""
@@ -175,7 +175,7 @@ stretches = st.lists(
     begin=st.integers(0, 4_000),
 )
 @settings(max_examples=40)
-def test_nor_do_those_of_long_stretches_that_disagree(
+def test_long_conflicting_runs_are_judged_independently_of_chunks_and_offset(
     stretches: list[tuple[int, int]], chunks: list[int], begin: int
 ) -> None:
     times = [level + second for level, count in stretches for second in range(count)]
@@ -187,12 +187,14 @@ def test_nor_do_those_of_long_stretches_that_disagree(
 
 @given(seed=seeds, later=st.integers(1_100, 3_000), earlier=st.integers(1, 3_000))
 @settings(max_examples=30)
-def test_two_logs_in_the_wrong_order_lose_no_time(seed: int, later: int, earlier: int) -> None:
+def test_two_logs_in_the_wrong_order_keep_their_timestamps(
+    seed: int, later: int, earlier: int
+) -> None:
     times = [*(log_of(seed, later) + 90 * DAY), *log_of(seed, earlier)]
     assert disbelieved(times) == set()
 
 
-def test_what_a_long_run_shows_is_there_before_later_records_come() -> None:
+def test_only_the_first_chunk_of_a_long_run_needs_lookahead() -> None:
     source = timed_source({"p": log_of(1, 5_000).tolist()}, [700])
     stream = timed(lambda offset: source.read("p", offset), 0, TIMED, JUMP)
     read_upto = []
@@ -203,7 +205,7 @@ def test_what_a_long_run_shows_is_there_before_later_records_come() -> None:
     assert read_upto == [1_400, 1_400, 2_100, 2_800]
 
 
-def test_keys_never_fall_and_unusable_records_go_with_the_one_before() -> None:
+def test_sort_keys_never_decrease_and_invalid_times_take_the_previous_key() -> None:
     times = [None, 5, None, 3, 9, None]
     for chunk in (1, 2, 6):
         found = read(timed_source({"p": times}, [chunk]))
@@ -217,7 +219,7 @@ def test_a_stream_without_times_keeps_its_order() -> None:
     assert [timed_chunk.keys.tolist() for timed_chunk in found] == [[0, 0, 0]]
 
 
-def test_what_was_read_before_an_error_comes_first() -> None:
+def test_records_read_before_an_error_are_delivered_first() -> None:
     source = timed_source({"p": list(range(10))}, [4])
     source.breaks["p"] = 9
     found: list[TimedChunk] = []
@@ -228,7 +230,7 @@ def test_what_was_read_before_an_error_comes_first() -> None:
     ] == list(range(9))
 
 
-def test_a_partition_that_has_become_shorter_is_an_error_of_its_source() -> None:
+def test_truncated_partition_is_a_source_error() -> None:
     source = timed_source({"p": list(range(2_000))}, [100])
 
     def opened(offset: int):  # type: ignore[no-untyped-def]

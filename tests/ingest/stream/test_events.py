@@ -8,7 +8,7 @@ from tests.worker.streams import ListSource, consistent
 from trilith.ingest.stream.events import reject_rows
 
 
-def test_rows_move_to_the_rejected_with_their_text() -> None:
+def test_rejected_rows_keep_their_text() -> None:
     (chunk,) = ListSource({"p": 6}, [6], frozenset({2})).read("p", 0)
     found = reject_rows(chunk, {3: "late", 0: "early"})
     consistent(found)
@@ -17,6 +17,6 @@ def test_rows_move_to_the_rejected_with_their_text() -> None:
     assert found.columns["value"].to_pylist() == [1, 3, 5]
 
 
-def test_nothing_to_reject_hands_the_chunk_back() -> None:
+def test_rejecting_no_rows_returns_the_same_chunk() -> None:
     (chunk,) = ListSource({"p": 3}).read("p", 0)
     assert reject_rows(chunk, {}) is chunk

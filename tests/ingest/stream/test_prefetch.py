@@ -23,7 +23,7 @@ def test_prefetching_changes_neither_items_nor_order(items: list[int], depth: in
         assert list(ahead) == items
 
 
-def test_no_more_than_depth_items_are_made_ahead() -> None:
+def test_at_most_depth_items_are_prefetched() -> None:
     made: list[int] = []
     fourth = threading.Event()
 

@@ -48,7 +48,7 @@ def model_with(*names):
 
 
 @pytest.mark.parametrize("name", KINDS)
-def test_an_item_without_events_is_recommended_to_its_topics_readers_and_is_similar(name):
+def test_cold_start_item_is_recommended_by_topic_and_found_as_similar(name):
     model, random = model_with(name).fit(news()), np.random.default_rng(1)
     model.partial_fit(table([described(f"new {t}", t, random) for t in range(TOPICS)]))
     for topic in range(TOPICS):
@@ -62,7 +62,7 @@ def test_an_item_without_events_is_recommended_to_its_topics_readers_and_is_simi
     assert "newer 2" in model.similar("new 2", k=31).items
 
 
-def test_a_server_finds_a_near_vector_that_the_lists_have_dropped():
+def test_vector_search_finds_a_neighbor_dropped_from_the_neighbor_lists():
     random = np.random.default_rng(0)
     twin = described("twin", 0, random)
     crowd = [described(f"c{n}", 0, random) for n in range(600)]
@@ -90,7 +90,7 @@ def inputs_of(model, user, *history):
     }
 
 
-def test_the_inputs_are_cosines_with_the_history():
+def test_content_inputs_are_cosine_similarities_to_the_history():
     x, y = np.eye(SIZE)[:2]
     catalog = [
         {"item": "a", "topic": "p", "tags": ["x", "y"], "vector": x},
@@ -113,7 +113,7 @@ def test_the_inputs_are_cosines_with_the_history():
     assert [found["d"][name] for name in expected] == [0, 0, 0, 0, 1, 1, 1]
 
 
-def test_a_job_has_only_the_sources_that_it_can_use():
+def test_job_enables_only_usable_candidate_sources():
     def sources(*features):
         model = trilith.Model("recommender", features=list(features))
         engine = model.fit({"user": [1], "item": [2], "price": [3.0]})._engine("test")

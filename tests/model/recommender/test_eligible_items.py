@@ -47,7 +47,7 @@ def test_pages_cover_all_items_that_are_neither_seen_nor_hidden(tmp_path):
 
 
 @pytest.mark.parametrize("repeats", [False, True])
-def test_a_dislike_hides_an_item_from_its_guest_and_then_from_the_user(repeats):
+def test_guest_dislike_still_hides_the_item_after_login(repeats):
     log = events("bo", range(20), cookie="b") + events(None, range(8), "dislike", cookie="c")
     keys = {"guest": "cookie", "history": 3, "repeats": repeats, **TYPES}
     model, left = trilith.Model("recommender", **keys).fit(log), {*range(8, 20)}
@@ -79,7 +79,7 @@ def test_an_item_expires_by_the_time_of_its_own_latest_record(kind):
 
 
 @pytest.mark.filterwarnings("ignore::trilith.DataWarning")
-def test_late_events_do_not_change_what_follows_the_newest_item():
+def test_late_events_do_not_change_next_item_recommendations():
     users = np.arange(1_200) // 4
     items, times_s = (7 * users + np.arange(1_200) % 4) % 60, BEGIN_S + 30 * np.arange(1_200)
     model = trilith.Model("recommender", time="time")

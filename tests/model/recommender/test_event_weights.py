@@ -26,13 +26,13 @@ def fitted(records, **weights):
 
 
 @pytest.mark.parametrize(("purchase", "order"), [(1, ("bag", "stove")), (8, ("stove", "bag"))])
-def test_weights_decide_the_ranking(purchase, order):
+def test_event_weights_determine_the_ranking(purchase, order):
     model = fitted(shop(), purchase=purchase)
     assert model.recommend(session=["tent"]).items == order
     assert model.recommend(exclude=["tent"]).items == order
 
 
-def test_a_type_of_weight_zero_is_no_event_and_an_unknown_type_is_skipped():
+def test_zero_weight_and_unknown_event_types_are_skipped():
     more = [{"user": 900, "item": "bag", "action": "stock"}]
     more += [{"user": 900, "item": "lamp", "action": action} for action in ("like", None)]
     with pytest.warns(trilith.DataWarning, match="not in model.weights"):

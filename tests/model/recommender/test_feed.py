@@ -65,7 +65,7 @@ def test_the_context_decides_which_items_are_shown():
 
 
 @pytest.mark.parametrize("kind", ["categorical", "numeric"])
-def test_a_new_item_starts_from_what_is_known_about_its_attribute(kind):
+def test_new_item_is_initially_scored_by_its_attribute(kind):
     model = trilith.Model("recommender", label="click", features={"size": kind})
     for number in range(12):
         items = np.arange(100 * number, 100 * number + 100)
@@ -101,7 +101,7 @@ def test_single_records_train_a_feed():
     )
 
 
-def test_outside_events_count_beside_impressions_but_are_not_predicted():
+def test_non_impression_events_are_trained_on_but_not_predicted():
     model = feed(serve=NO_TRIALS)
     events = [{"user": n // 2, "item": (7, 9)[n % 2]} for n in range(200)]
     model.partial_fit([*events, {"user": "bo", "item": 1, "position": 0, "click": 0}])
@@ -175,7 +175,7 @@ def test_a_saved_feed_gives_the_same_slates(tmp_path):
         )
 
 
-def test_a_recommenders_store_becomes_a_feed_and_back_without_a_reset(tmp_path):
+def test_store_switches_between_recommender_and_feed_without_a_reset(tmp_path):
     log = "".join(f"{n // 2},{(7, 9, 3, 4)[n % 4]}\n" for n in range(400))
     (tmp_path / "0.csv").write_text(f"user,item\n{log}")
     job = {
@@ -223,7 +223,7 @@ def test_the_state_of_a_user_is_bounded_and_expires():
     assert "499" in model.recommend("ada", 500).items
 
 
-def test_learn_one_does_not_silently_take_a_misnamed_label_for_a_positive_event():
+def test_learn_one_does_not_treat_a_misnamed_label_as_a_positive_event():
     model = feed(3)
     with pytest.raises(SourceSpecError, match="no column click, did you mean clicked"):
         model.learn_one({"user": "ada", "item": 1, "clicked": 0})

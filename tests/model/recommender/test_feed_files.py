@@ -51,7 +51,7 @@ def test_a_record_with_a_position_is_quarantined_if_its_file_has_no_label(tmp_pa
     assert len(examples.assemble(records, np.zeros(1, np.int64)).bad_rows) == 1
 
 
-def test_na_is_no_label_and_no_position(tmp_path):
+def test_na_is_treated_as_a_missing_label_and_position(tmp_path):
     text = "user,item,click,position\n,1,NA,NA\nada,2,NA,NA\nada,1,0,0\n"
     found = trilith.Job(job_of(tmp_path, text)).train()
     assert (found.examples, found.catalog_updates, found.quarantined) == (2, 1, {})
@@ -66,14 +66,14 @@ def test_na_is_no_label_and_no_position(tmp_path):
         ("user,item\n,1\n,2\n", None, False),
     ],
 )
-def test_validation_tells_impressions_from_events(tmp_path, text, positives, warns):
+def test_validation_distinguishes_impressions_from_events(tmp_path, text, positives, warns):
     (path := tmp_path / "job.yaml").write_text(json.dumps(job_of(tmp_path, text)))
     found = data_facts(resolve(load_job(path)))
     assert found.positives == positives
     assert any("have no column click" in note for note in found.notes) == warns
 
 
-def test_a_feed_without_impressions_is_judged_by_its_recommendations():
+def test_feed_without_impressions_is_evaluated_on_its_recommendations():
     model = trilith.Model("recommender", label="click")
     model.fit({"user": [n // 2 for n in range(200)], "item": [7, 9] * 100})
     assert model.metrics["verdict"].startswith("Recommends")

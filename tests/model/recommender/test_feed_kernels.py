@@ -38,7 +38,7 @@ def test_the_first_unseen_items_keep_their_order():
     assert out.tolist() == [[4, 7, -1], [LARGE, 3, 7], [LARGE, 4, 3]]
 
 
-def test_ignored_views_leave_out_clicks_and_fade_with_age():
+def test_ignored_view_counts_exclude_clicks_and_decay_with_age():
     users, items, clicks = np.array(
         [[0, 3, 0], [0, LARGE, 0], [0, 4, 0], [1, 4, 0], [1, 4, 4], [2, 3, 0]]
     ).T.copy()
@@ -52,7 +52,7 @@ def test_ignored_views_leave_out_clicks_and_fade_with_age():
     assert out == pytest.approx(np.array(wanted))
 
 
-def test_rates_compare_decayed_clicks_with_those_expected():
+def test_rates_are_ratios_of_decayed_to_expected_clicks():
     random = np.random.default_rng(1)
     items, times_s = random.integers(0, 3, 200), random.uniform(1, 3 * DAY_S, 200)
     seen, clicks = random.random(200), random.random(200) < 0.2
@@ -75,7 +75,7 @@ def test_rates_compare_decayed_clicks_with_those_expected():
     assert out == pytest.approx(np.array(wanted), abs=1e-5)
 
 
-def test_inputs_have_the_shares_within_each_request():
+def test_inputs_include_scores_normalized_per_request():
     random = np.random.default_rng(1)
     x, (related, scores) = random.random((2, 205), np.float32), random.random((2, 205), np.float32)
     out = np.empty((205, 5), np.float32)
@@ -88,7 +88,7 @@ def test_inputs_have_the_shares_within_each_request():
         assert pytest.approx(np.array([0 * shares[0], *shares, *x[:, own]]), abs=1e-5) == out[own].T
 
 
-def test_a_promising_item_can_fall_and_is_then_replaced():
+def test_promising_item_is_replaced_after_its_score_drops():
     rows = np.zeros((1, 8), np.float32)
     entries = entries_of(np.array([1, 2, 1, 3]), np.array([9.0, 5.0, 2.0, 4.0]))
     KeepBestLatest().add(rows, np.zeros(4, np.int64), entries)

@@ -35,7 +35,7 @@ def state_of(model):
 
 @pytest.mark.parametrize("batch_size", [1, 7, 500])
 @pytest.mark.parametrize("history", [3, 50])
-def test_each_event_ends_up_with_one_owner(batch_size, history):
+def test_each_event_belongs_to_exactly_one_guest_or_user(batch_size, history):
     random, events = np.random.default_rng(0), []
     for _ in range(200):
         user, cookie, item = random.integers(1, (6, 6, 40)).tolist()
@@ -77,7 +77,7 @@ def test_requests_follow_a_guest_through_login_and_logout():
     assert len(model.recommend("bob", k=30).items) == 29
 
 
-def test_a_replayed_login_moves_the_same_history_after_the_guests_shard_has_applied_it():
+def test_replayed_login_moves_the_same_history_after_the_guest_shard_applied_it():
     state, pull = state_of(fitted([(None, "c", item) for item in range(1, 9)], history=4))
     ids = [(state.user_slot, "ann"), (state.guest_slot, "c"), (state.item_slot, 9)]
     user, guest, item = (np.array([fid(*key)], np.uint64) for key in ids)
@@ -99,7 +99,7 @@ def test_a_replayed_login_moves_the_same_history_after_the_guests_shard_has_appl
         assert len(first.updates[name].fids) > len(login(9, later).updates[name].fids) == 0
 
 
-def test_a_login_leaves_the_events_that_another_worker_has_just_added():
+def test_login_keeps_events_added_concurrently_by_another_worker():
     entries = history_entries(np.array([5, 6, 7]), np.array([1, 2, 3]), np.ones(3, np.float32))
     rows, expected = np.zeros((2, 1, 2 + 3 * 4), np.float32)
     MoveHistories().add(rows, np.zeros(3, np.int64), entries)

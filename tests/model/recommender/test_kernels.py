@@ -52,7 +52,7 @@ def history_row(events, size=24):
 
 
 @pytest.mark.parametrize("count", [5, 200, 3_000])
-def test_a_list_fades_and_drops_its_lightest_entry(count):
+def test_list_decays_and_evicts_its_lowest_weight_entry(count):
     random = np.random.default_rng(count)
     pairs = [(ITEMS[-min(random.zipf(1.5), 32)], random.uniform(1, 9)) for _ in range(count)]
     kept, total = {}, 0.0
@@ -82,7 +82,7 @@ def test_a_history_keeps_the_latest_distinct_items(events):
 
 
 @given(st.lists(st.tuples(st.floats(0, 1e6), st.sampled_from([0.0, 1.0, 2.5])), min_size=1))
-def test_counts_decay_whatever_the_order_of_events(events):
+def test_count_decay_is_independent_of_event_order(events):
     row = np.zeros((1, 14), np.float32)
     tables.AddDecayed().add(row, zeros(len(events)), tables.entries_of(*np.array(events).T))
     latest_s = max((time_s for time_s, weight in events if weight), default=0)
@@ -164,7 +164,7 @@ def test_a_pool_takes_distinct_items_up_to_the_limit(rows):
 
 
 @pytest.mark.parametrize("seed", range(6))
-def test_neighbors_sum_the_shares_of_the_latest_items_lists(seed, monkeypatch):
+def test_neighbor_scores_sum_normalized_weights_over_recent_items(seed, monkeypatch):
     monkeypatch.setattr(Neighbors, "_LIMIT", 6)
     random = np.random.default_rng(seed)
     lists = {

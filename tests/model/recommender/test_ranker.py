@@ -41,7 +41,7 @@ def test_the_ranker_learns_a_choice_that_no_linear_model_can():
     assert is_first[:16].mean() < 0.4 < 0.8 < is_first[-500:].mean()
 
 
-def test_old_gradients_fade_so_that_steps_stop_shrinking():
+def test_old_gradients_decay_so_the_step_size_stops_shrinking():
     x, parameters = inputs(np.random.default_rng(0), 16_000), RANKER.dense_shape(1).initial.copy()
     offsets = np.arange(0, 16_001, 2)
     parameters[:, 65:] = 1e6

@@ -99,7 +99,7 @@ def header_of(block: Block) -> list[Any]:
     state_width=st.integers(0, 5),
 )
 @settings(max_examples=50, deadline=None)
-def test_decoding_gives_back_what_was_encoded(
+def test_block_round_trips_through_encoding(
     seed: int, rows: int, width: int, state_width: int
 ) -> None:
     block = make_block(seed, rows, width, state_width)
@@ -113,7 +113,7 @@ def test_an_empty_block_round_trips() -> None:
     assert_same(decode_block(encode_block(block)), block)
 
 
-def test_equal_blocks_have_equal_bytes_in_any_order_of_building() -> None:
+def test_encoding_is_independent_of_construction_order() -> None:
     def backwards(mapping: Mapping[str, Any]) -> dict[str, Any]:
         return dict(reversed(list(mapping.items())))
 
@@ -158,7 +158,7 @@ def test_every_truncation_and_every_extension_is_detected() -> None:
 
 @given(noise=st.binary(max_size=300), with_prelude=st.booleans())
 @settings(max_examples=500, deadline=None)
-def test_random_bytes_are_a_typed_error(noise: bytes, with_prelude: bool) -> None:
+def test_random_bytes_raise_a_typed_error(noise: bytes, with_prelude: bool) -> None:
     data = struct.pack("<4sHHIQ", MAGIC, VERSION, 0, 10, 100) + noise if with_prelude else noise
     with pytest.raises(BlockError):
         decode_block(data)
@@ -177,7 +177,7 @@ json_like = st.recursive(
 
 @given(at=st.integers(0, 16), forged=json_like, body=st.sampled_from([b"", bytes(8), bytes(64)]))
 @settings(max_examples=500, deadline=None)
-def test_a_forged_header_with_a_valid_checksum_is_an_error_or_a_block(
+def test_forged_header_with_a_valid_checksum_decodes_or_raises_a_typed_error(
     at: int, forged: Any, body: bytes
 ) -> None:
     header = header_of(make_block())
@@ -220,17 +220,17 @@ def test_a_forged_header_with_a_valid_checksum_is_an_error_or_a_block(
         ["m", 0, 0, True, False, 0, 0, None, [], [], [], [], *_REST],
     ],
 )
-def test_absurd_headers_are_corrupt(header: Any) -> None:
+def test_invalid_headers_are_reported_as_corrupt(header: Any) -> None:
     with pytest.raises(CorruptBlockError):
         decode_block(sealed(header))
 
 
-def test_another_version_is_foreign_and_says_which() -> None:
+def test_unsupported_format_version_is_reported_with_its_number() -> None:
     with pytest.raises(ForeignBlockError, match="version 99"):
         decode_block(sealed(header_of(make_block()), version=99))
 
 
-def test_arrays_that_disagree_are_rejected_when_encoding() -> None:
+def test_inconsistent_arrays_are_rejected_when_encoding() -> None:
     block = make_block()
     users = dataclasses.replace(block.tables["users"], last_seen_s=np.zeros(1, np.uint32))
     with pytest.raises(ShapeError, match="users"):

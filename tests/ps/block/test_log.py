@@ -49,7 +49,7 @@ def filled(log: BlockLog, first: int, last: int) -> BlockLog:
     return log
 
 
-def test_a_reader_gets_what_follows_its_cursor_in_order() -> None:
+def test_reader_gets_the_blocks_after_its_cursor_in_order() -> None:
     log = filled(BlockLog(), 1, 5)
     assert epochs(log.read(Cursor(0, 0))) == [1, 2, 3, 4, 5]
     assert epochs(log.read(Cursor(3, 0))) == [4, 5]
@@ -76,7 +76,7 @@ def test_a_reader_that_fell_behind_gets_a_gap_error() -> None:
     max_blocks=st.integers(1, 10),
 )
 @settings(max_examples=100, deadline=None)
-def test_memory_is_bounded_and_an_unbroken_tail_is_kept(
+def test_memory_is_bounded_and_a_contiguous_tail_is_kept(
     sizes: list[int], max_bytes: int, max_blocks: int
 ) -> None:
     """Whatever readers do or do not do: nobody reads here at all while the log is written."""
@@ -105,7 +105,7 @@ def test_a_block_that_skips_an_epoch_is_rejected() -> None:
     assert epochs(log.read(Cursor(0, 0))) == [1, 2]
 
 
-def test_a_later_generation_replaces_the_one_before() -> None:
+def test_newer_generation_replaces_the_previous_generation() -> None:
     log = filled(BlockLog(), 1, 5)
     log.append(make_block(3, generation=1))
     assert log.size_bytes == block_bytes(make_block(3))
@@ -123,12 +123,12 @@ def test_a_cursor_of_this_generation_may_be_ahead_of_the_log() -> None:
     assert not log.wait_for(Cursor(3, 0), timeout_s=0.0)
 
 
-def test_a_base_is_no_block_of_the_log() -> None:
+def test_base_snapshot_cannot_be_appended_to_the_log() -> None:
     with pytest.raises(BlockError, match="base"):
         BlockLog().append(make_block(1, base=True))
 
 
-def test_a_log_without_capacity_is_rejected() -> None:
+def test_zero_capacity_log_is_rejected() -> None:
     with pytest.raises(SpecError):
         BlockLog(max_bytes=0)
     with pytest.raises(SpecError):
@@ -136,7 +136,7 @@ def test_a_log_without_capacity_is_rejected() -> None:
 
 
 @pytest.mark.system
-def test_a_waiting_reader_that_is_woken_waits_on_for_its_block() -> None:
+def test_reader_keeps_waiting_after_a_spurious_wakeup() -> None:
     log = BlockLog()
     answers: list[bool] = []
     reader = threading.Thread(
@@ -172,7 +172,7 @@ def test_closing_wakes_waiting_readers() -> None:
 
 
 @pytest.mark.system
-def test_readers_at_every_pace_see_every_block_once_or_a_gap() -> None:
+def test_readers_at_any_speed_get_each_block_once_or_a_gap_error() -> None:
     log = BlockLog(max_blocks=50)
     seen: list[list[int]] = [[] for _ in range(3)]
 

@@ -36,7 +36,7 @@ def ordered(change: TableDelta) -> TableDelta:
 
 @given(seed=st.integers(0, 2**32), epochs=st.integers(2, 6))
 @settings(max_examples=60, deadline=None)
-def test_a_merged_block_has_the_effect_of_its_blocks(seed: int, epochs: int) -> None:
+def test_merged_block_is_equivalent_to_its_source_blocks(seed: int, epochs: int) -> None:
     before, *blocks = random_chain(seed, epochs + 1)
     merged = merge_blocks(blocks)
     one_by_one = held_by(block.tables for block in (before, *blocks))
@@ -103,7 +103,7 @@ def test_fids_that_share_an_index_slot_stay_distinct() -> None:
 
 
 @pytest.mark.parametrize(("expected", "most_moves"), [(100_000, 3), (10**12, 3), (10, 12)])
-def test_a_change_set_moves_its_rows_seldom_and_reserves_a_bounded_multiple(expected, most_moves):
+def test_change_set_rarely_reallocates_and_has_bounded_overallocation(expected, most_moves):
     whole = table_delta(RNG, (3, 2), range(100_000))
     changes, sizes = ChangeSet(3, 2, expected=expected), set()
     for places in np.split(np.arange(100_000), 50):
@@ -114,7 +114,7 @@ def test_a_change_set_moves_its_rows_seldom_and_reserves_a_bounded_multiple(expe
     assert_same(ordered(changes.merged()), ordered(whole))
 
 
-def test_folded_headers_keep_the_newest_of_everything() -> None:
+def test_merged_headers_keep_the_newest_value_of_each_field() -> None:
     blocks = [make_block(epoch) for epoch in (1, 2, 3)]
     merged = merge_blocks(blocks)
     last = blocks[-1]
@@ -135,7 +135,7 @@ def test_folded_headers_keep_the_newest_of_everything() -> None:
     )
 
 
-def test_a_bases_filter_keeps_only_lines_that_count() -> None:
+def test_base_snapshot_filter_drops_expired_lines() -> None:
     base = as_base(make_block(1))
     assert base.base
     base = replace(base, filters={"users": filter_delta(RNG, 5, range(40))})
@@ -150,7 +150,7 @@ def test_a_bases_filter_keeps_only_lines_that_count() -> None:
     assert (found.period, found.now_s) == (7, 75)
 
 
-def test_a_reconfigured_filter_replaces_the_one_before() -> None:
+def test_reconfigured_filter_replaces_the_previous_filter() -> None:
     change = make_block(2).filters["users"]
     block = replace(make_block(2), filters={"users": replace(change, total_lines=128)})
     merged = merge_blocks([make_block(1), block])
@@ -180,13 +180,13 @@ def test_blocks_that_are_not_consecutive_are_rejected() -> None:
         merge_blocks([narrow, wide])
 
 
-def test_an_explicit_after_is_equivalent_to_the_default() -> None:
+def test_merge_accepts_a_block_with_an_explicit_predecessor_cursor() -> None:
     two = replace(make_block(7, generation=3), after=Cursor(1, 1))
     merged: Block = merge_blocks([make_block(1), two])
     assert (merged.follows, merged.cursor) == (Cursor(0, 1), Cursor(7, 3))
 
 
-def test_buckets_without_kernels_equal_the_kernels_buckets() -> None:
+def test_bucket_assignment_is_the_same_with_and_without_kernels() -> None:
     fids = RNG.integers(0, 2**64, 10_000, dtype=np.uint64)
     np.testing.assert_array_equal(rows.buckets_of(fids), bucket_of(fids))
     assert rows.BUCKETS == BUCKETS

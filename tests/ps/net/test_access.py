@@ -15,7 +15,7 @@ from trilith.ps.net.data_server import ShardDataServer
 
 @pytest.mark.system
 @pytest.mark.parametrize("token", ["", "another word", TOKEN + "x", TOKEN[:-1]])
-def test_without_the_token_nobody_gets_in(
+def test_calls_without_the_token_are_rejected(
     held: ConcurrentShard, server: ShardDataServer, token: str
 ) -> None:
     with closing(remote(server, token=token)) as handle:
@@ -26,7 +26,7 @@ def test_without_the_token_nobody_gets_in(
 
 
 @pytest.mark.system
-def test_a_certificate_of_another_job_opens_nothing(held: ConcurrentShard) -> None:
+def test_certificate_of_another_job_is_rejected(held: ConcurrentShard) -> None:
     ours, others = (DataAccess.draw(SystemClock(), encrypt=True).tls for _ in range(2))
     with ShardDataServer(held, token=TOKEN, tls=ours) as server:
         for tls in (others, None):
@@ -38,7 +38,7 @@ def test_a_certificate_of_another_job_opens_nothing(held: ConcurrentShard) -> No
             assert handle.positions() == {}
 
 
-def test_a_token_that_fits_in_no_header_is_rejected(held: ConcurrentShard) -> None:
+def test_token_that_is_not_a_valid_header_value_is_rejected(held: ConcurrentShard) -> None:
     for token in ("", "a\nb", "é"):
         with pytest.raises(SpecError, match="ASCII"):
             ShardDataServer(held, token=token)

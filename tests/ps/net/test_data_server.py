@@ -8,7 +8,7 @@ from trilith.job.schema.operator_sections import MAX_REPLICAS, MAX_WORKERS
 from trilith.ps.net import data_server
 
 
-def test_the_most_workers_and_replicas_leave_threads_and_connections_free(monkeypatch):
+def test_thread_and_connection_limits_cover_the_maximum_cluster_size(monkeypatch):
     limits, made = [1_024, 1 << 20], {}
 
     def set_limit(_, wanted):

@@ -52,7 +52,7 @@ def _stands_at(replica: Replica, at: Cursor) -> bool:
 
 
 @pytest.mark.parametrize("attempt", [*range(3), *more(range(3, 12))])
-def test_a_replica_that_caught_up_holds_what_the_leaders_do_whatever_happened(
+def test_caught_up_replica_matches_the_leaders_after_any_faults(
     tmp_path: Path, attempt: int
 ) -> None:
     seed = seed_of(attempt)
@@ -116,7 +116,9 @@ def test_a_block_is_applied_when_it_is_sealed_without_polling(leaders: Leaders) 
         assert_equal(reader.replica, leaders)
 
 
-def test_what_was_missed_in_a_pause_comes_as_one_block_from_the_leader(leaders: Leaders) -> None:
+def test_updates_missed_during_a_pause_arrive_as_one_block_from_the_leader(
+    leaders: Leaders,
+) -> None:
     leaders.learn(3)
     leaders.save()
     with reading(leaders) as reader:
@@ -168,7 +170,7 @@ def test_leaders_are_followed_over_the_network() -> None:
         feed.close()
 
 
-def test_older_routing_tables_and_other_numbers_of_shards_are_rejected(leaders: Leaders) -> None:
+def test_stale_routing_tables_and_different_shard_counts_are_rejected(leaders: Leaders) -> None:
     with reading(leaders) as reader:
         old = leaders.routing_table
         new = leaders.tell()

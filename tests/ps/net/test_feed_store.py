@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 pytestmark = pytest.mark.system
 
 
-def test_bases_come_from_the_store_and_blocks_from_the_leaders(leaders: Leaders) -> None:
+def test_base_snapshots_come_from_the_store_and_blocks_from_the_leaders(leaders: Leaders) -> None:
     leaders.learn(5)
     leaders.save()
     leaders.learn(2)
@@ -36,7 +36,7 @@ def test_bases_come_from_the_store_and_blocks_from_the_leaders(leaders: Leaders)
         assert_equal(reader.replica, leaders)
 
 
-def test_without_a_checkpoint_bases_come_from_the_leaders(leaders: Leaders) -> None:
+def test_without_a_checkpoint_base_snapshots_come_from_the_leaders(leaders: Leaders) -> None:
     leaders.learn(5)
     leaders.seal()
     with reading(leaders) as reader:
@@ -45,7 +45,7 @@ def test_without_a_checkpoint_bases_come_from_the_leaders(leaders: Leaders) -> N
         assert (counts.bases_from_store, counts.bases_from_leader) == (0, 2)
 
 
-def test_the_store_leads_on_from_within_a_block_while_leaders_are_cut_off(
+def test_replica_catches_up_from_the_store_while_leaders_are_unreachable(
     leaders: Leaders,
 ) -> None:
     leaders.learn(3)
@@ -71,7 +71,7 @@ def test_the_store_leads_on_from_within_a_block_while_leaders_are_cut_off(
         until(lambda: not reader.feed.status().faults)
 
 
-def test_blocks_that_a_leader_forgot_come_from_the_store(leaders: Leaders) -> None:
+def test_blocks_evicted_from_the_leader_log_come_from_the_store(leaders: Leaders) -> None:
     leaders.learn(3)
     leaders.save()
     with reading(leaders) as reader:
@@ -120,7 +120,7 @@ def test_updates_missed_during_a_pause_never_come_from_the_store(leaders: Leader
 
 
 @pytest.mark.parametrize("seed", range(8))
-def test_a_base_out_of_the_store_is_the_shard_itself(leaders: Leaders, seed: int) -> None:
+def test_base_snapshot_from_the_store_reproduces_the_shard(leaders: Leaders, seed: int) -> None:
     rng = random.Random(seed)  # noqa: S311
     for _ in range(rng.randrange(1, 6)):
         leaders.learn(rng.randrange(5))

@@ -44,13 +44,13 @@ def watched(source: Moved, monkeypatch: pytest.MonkeyPatch) -> None:
     watch.join(60.0)
 
 
-def test_who_leads_is_looked_up_before_anybody_is_told(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_brief_leader_change_is_not_reported_as_a_fault(monkeypatch: pytest.MonkeyPatch) -> None:
     source = Moved(5)
     watched(source, monkeypatch)
     assert source.faults == [None] * 5
 
 
-def test_a_shard_that_nobody_leads_for_long_is_told(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_prolonged_leaderless_shard_is_reported_as_a_fault(monkeypatch: pytest.MonkeyPatch) -> None:
     source = Moved(60)
     watched(source, monkeypatch)
     assert source.faults[0] is None

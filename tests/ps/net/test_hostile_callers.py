@@ -41,7 +41,7 @@ def raw_channel(address: str) -> Any:
 @pytest.mark.parametrize(
     "method", [connection.OPEN, connection.FENCE, connection.READ, connection.BASE]
 )
-def test_the_token_is_checked_before_a_request_is_taken_in(method: str) -> None:
+def test_token_is_checked_before_the_request_is_read(method: str) -> None:
     over = threading.Event()
 
     def never() -> Iterator[bytes]:
@@ -56,7 +56,7 @@ def test_the_token_is_checked_before_a_request_is_taken_in(method: str) -> None:
             over.set()
 
 
-def test_a_small_message_that_unpacks_to_a_large_one_takes_no_memory_without_the_token() -> None:
+def test_unauthenticated_decompression_bomb_uses_no_memory() -> None:
     if not Path("/proc/self/status").exists():
         pytest.skip("reads a process's memory from /proc")
     process = subprocess.Popen(
@@ -86,7 +86,7 @@ def test_a_small_message_that_unpacks_to_a_large_one_takes_no_memory_without_the
         process.communicate(timeout=DEADLINE_S)
 
 
-def test_a_message_that_is_too_large_is_an_error_and_not_the_end_of_the_shard(
+def test_oversized_message_is_rejected_without_crashing_the_shard(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(wire, "MOST_BYTES", 100_000)
@@ -123,7 +123,7 @@ def test_only_an_unused_ticket_opens_a_connection() -> None:
                     assert is_dropped(connected)
 
 
-def test_silent_connections_are_limited_in_number_and_time(monkeypatch) -> None:
+def test_idle_connections_are_limited_in_number_and_duration(monkeypatch) -> None:
     monkeypatch.setattr(stream_port, "max_connections", lambda: 4 * 2)
     clock = SimpleNamespace(monotonic_s=lambda: 0.0)
     with closing(stream_port.StreamPort("127.0.0.1", clock)) as port, ExitStack() as stack:

@@ -107,12 +107,12 @@ def same(found: Any, expected: Any) -> bool:
 
 
 @given(pushes())
-def test_any_push_survives_its_bytes(push: Push) -> None:
+def test_push_message_round_trips(push: Push) -> None:
     assert same(messages.read_push_request(carried(messages.push_request(push))), push)
 
 
 @given(st.dictionaries(names, st.lists(st.integers(0, 2**64 - 1))), st.booleans())
-def test_any_pull_survives_its_bytes(wanted: dict[str, list[int]], dense: bool) -> None:
+def test_pull_request_round_trips(wanted: dict[str, list[int]], dense: bool) -> None:
     fids = {table: np.array(some, dtype=np.uint64) for table, some in wanted.items()}
     found, found_dense = messages.read_pull_request(
         carried(messages.pull_request(fids, dense=dense))
@@ -122,12 +122,12 @@ def test_any_pull_survives_its_bytes(wanted: dict[str, list[int]], dense: bool) 
 
 
 @given(answers())
-def test_anything_pulled_survives_its_bytes(pulled: Pulled) -> None:
+def test_pull_response_round_trips(pulled: Pulled) -> None:
     assert same(messages.read_pulled_response(carried(messages.pulled_response(pulled))), pulled)
 
 
 @given(askers, st.dictionaries(names, numbers), numbers, numbers, numbers)
-def test_all_small_messages_survive_their_bytes(
+def test_small_messages_round_trip(
     requested: TargetShard, owners: dict[str, int], epoch: int, generation: int, wait_ms: int
 ) -> None:
     fence = messages.fence_request(requested, owners)
@@ -170,7 +170,7 @@ READERS: dict[MessageKind, Callable[[bytes], object]] = {
 @pytest.mark.parametrize(
     ("data", "read"), [(frame_of(PUSH), decoded), (FENCE, messages.read_fence_request)]
 )
-def test_a_flipped_bit_anywhere_is_found(data: bytes, read) -> None:
+def test_any_flipped_bit_is_detected(data: bytes, read) -> None:
     read(data)
     for at in range(len(data)):
         for bit in range(8):
@@ -180,7 +180,7 @@ def test_a_flipped_bit_anywhere_is_found(data: bytes, read) -> None:
                 read(bytes(altered))
 
 
-def test_a_message_cut_anywhere_or_grown_is_found() -> None:
+def test_truncated_or_extended_message_is_detected() -> None:
     body = frame_of(PUSH)[FRAME.size :]
     for changed in (*(body[:length] for length in range(len(body))), body + bytes(8)):
         with pytest.raises(CorruptMessageError):
@@ -190,7 +190,7 @@ def test_a_message_cut_anywhere_or_grown_is_found() -> None:
             messages.read_fence_request(changed)
 
 
-def test_a_connection_describes_a_layout_once_and_remembers_a_limited_number() -> None:
+def test_connection_sends_each_layout_once_and_bounds_its_layout_cache() -> None:
     sent, layouts = {}, {}
     for partition in [*range(200), 0, 199, 150]:
         for count in (2, 4):
@@ -207,7 +207,7 @@ def test_a_connection_describes_a_layout_once_and_remembers_a_limited_number() -
 
 
 @pytest.mark.parametrize("count", [2_000, *more([50_000])])
-def test_a_changed_frame_is_rejected_or_leaves_the_shard_usable(count: int) -> None:
+def test_mutated_frame_is_rejected_or_leaves_the_shard_usable(count: int) -> None:
     seed = seed_of()
     print(f"seed {seed}")
     rng, outcomes, shard = random.Random(seed), Counter(), make()  # noqa: S311
@@ -230,7 +230,7 @@ def test_a_changed_frame_is_rejected_or_leaves_the_shard_usable(count: int) -> N
 
 
 @given(st.sampled_from(sorted(READERS)), st.binary(max_size=100))
-def test_no_bytes_do_worse_than_be_rejected(kind: MessageKind, data: bytes) -> None:
+def test_arbitrary_bytes_cause_at_most_a_rejection(kind: MessageKind, data: bytes) -> None:
     with pytest.raises(CorruptMessageError):
         READERS[kind](data)
 
@@ -271,7 +271,7 @@ VALID_HEADS = {
 
 
 @given(st.sampled_from(sorted(READERS)), st.integers(0, 7), anything)
-def test_a_whole_message_that_makes_no_sense_is_rejected(
+def test_well_formed_message_with_invalid_content_is_rejected(
     kind: MessageKind, at: int, odd: object
 ) -> None:
     head = list(VALID_HEADS[kind])
@@ -284,7 +284,7 @@ def test_a_whole_message_that_makes_no_sense_is_rejected(
 
 
 @given(st.sampled_from(sorted(READERS)), st.binary(min_size=1, max_size=40))
-def test_a_head_that_is_no_msgpack_is_rejected(kind: MessageKind, junk: bytes) -> None:
+def test_non_msgpack_header_is_rejected(kind: MessageKind, junk: bytes) -> None:
     valid = msgpack.packb(VALID_HEADS[kind])
     for head in (valid + junk, valid[:-1], b"\xc1" + junk):  # msgpack never uses 0xc1
         with pytest.raises(CorruptMessageError, match="not valid msgpack"):
@@ -311,7 +311,7 @@ def pulled_with(arrays: list[list[object]], dimensions: list[int]) -> Pulled:
         ([[2, "t", 2]], [0, 0]),
     ],
 )
-def test_sizes_that_the_bytes_do_not_bear_out_are_rejected(arrays, dimensions) -> None:
+def test_sizes_inconsistent_with_the_payload_are_rejected(arrays, dimensions) -> None:
     assert pulled_with([[0, "t", 2]], [0, 3]).rows["t"].shape == (0, 3)
     with pytest.raises(CorruptMessageError):
         pulled_with(arrays, dimensions)
@@ -329,14 +329,14 @@ def test_a_push_with_an_invalid_token_origin_or_span_is_rejected(at: int, value:
 
 
 @pytest.mark.parametrize("group", [0, 1, 2, 3, 5, 6])
-def test_a_push_with_an_array_of_no_table_is_rejected(group: int) -> None:
+def test_push_with_an_array_that_belongs_to_no_table_is_rejected(group: int) -> None:
     message = carried(PUSH)
     message.groups[group]["other"] = ROWS.fids
     with pytest.raises(CorruptMessageError):
         messages.read_push_request(message)
 
 
-def test_another_version_is_rejected_by_name() -> None:
+def test_unsupported_protocol_version_is_rejected_and_reported() -> None:
     other = bytearray(FENCE)
     other[2] = VERSION + 1
     with pytest.raises(CorruptMessageError, match="the same release"):
@@ -380,7 +380,7 @@ def every_error() -> list[PsError]:
 
 
 @pytest.mark.parametrize("error", every_error(), ids=lambda error: type(error).__name__)
-def test_errors_cross_with_their_facts(error: PsError) -> None:
+def test_errors_keep_their_attributes_over_the_wire(error: PsError) -> None:
     for read, sent in (
         (messages.read_fenced_response, messages.rejection(error)),
         (messages.read_receipt_response, carried(messages.packed_rejection(error))),
@@ -392,7 +392,7 @@ def test_errors_cross_with_their_facts(error: PsError) -> None:
         assert vars(raised.value) == vars(error)
 
 
-def test_a_rejection_is_an_answer_of_any_kind() -> None:
+def test_every_response_decoder_raises_the_error_of_a_rejection() -> None:
     rejected = messages.rejection(StaleGenerationError("p", 3, 2))
     for kind, read in READERS.items():
         if kind >= MessageKind.PULLED:

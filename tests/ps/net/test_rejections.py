@@ -57,7 +57,7 @@ def served(gate: threading.Event, rejected: list[grpc.StatusCode]) -> Iterator[R
 
 
 @pytest.mark.system
-def test_a_call_that_would_be_answered_too_late_is_rejected_at_once(
+def test_call_that_would_miss_its_deadline_is_rejected_immediately(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     gate, rejected = threading.Event(), list[grpc.StatusCode]()
@@ -74,7 +74,7 @@ def test_a_call_that_would_be_answered_too_late_is_rejected_at_once(
         assert [call.result() for call in patient] == [b"\x00", b"\x01", b"\x02"]
 
 
-def test_a_rejection_is_known_as_one_behind_tracing() -> None:
+def test_tracing_interceptor_passes_rejections_through() -> None:
     details: Any = SimpleNamespace(method="/trilith.serving.v1.Predict/Predict")
     tracing = _ServerTracing(Mock())
     assert tracing.intercept_service(lambda _: REJECTION, details) is REJECTION
@@ -82,7 +82,7 @@ def test_a_rejection_is_known_as_one_behind_tracing() -> None:
 
 @pytest.mark.system
 @pytest.mark.skipif(sys.platform != "linux", reason="only Linux knows batch work")
-def test_threads_that_read_from_the_network_get_their_policy_back() -> None:
+def test_network_threads_get_their_scheduling_policy_restored() -> None:
     def batched() -> set[int]:
         found = set()
         for thread in thread_names():
@@ -106,7 +106,7 @@ def test_threads_that_read_from_the_network_get_their_policy_back() -> None:
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="only Linux knows batch work")
-def test_a_thread_that_has_ended_keeps_no_other_from_reading_in_batches(monkeypatch) -> None:
+def test_exited_thread_does_not_prevent_batch_scheduling_of_other_threads(monkeypatch) -> None:
     ended, own = 2**22 + 1, threading.get_native_id()  # no id is so high
     names = dict.fromkeys((ended, own), "event_engine")
     monkeypatch.setattr("trilith.base.rpc.stream_window.thread_names", lambda: names)

@@ -50,9 +50,7 @@ pytestmark = pytest.mark.system
 
 @given(shards=st.integers(1, 3), seed=st.integers(0, 2**32 - 1), steps=st.integers(1, 6))
 @settings(max_examples=12)
-def test_shards_elsewhere_learn_what_shards_here_learn_bit_for_bit(
-    shards: int, seed: int, steps: int
-) -> None:
+def test_remote_and_local_shards_train_bit_identically(shards: int, seed: int, steps: int) -> None:
     here = [Shard(spec) for spec in specs_by_shard(SPEC, shards)]
     held = [ConcurrentShard(Shard(spec), shards) for spec in specs_by_shard(SPEC, shards)]
     with ExitStack() as ends:
@@ -80,7 +78,7 @@ def test_shards_elsewhere_learn_what_shards_here_learn_bit_for_bit(
     assert [data.shard.digest() for data in held] == [shard.digest() for shard in here]
 
 
-def test_a_client_asks_every_shard_once_for_rows_and_dense_variables() -> None:
+def test_client_pulls_rows_and_dense_variables_in_one_request_per_shard() -> None:
     held = [ConcurrentShard(Shard(spec), 2) for spec in specs_by_shard(SPEC, 2)]
     with ExitStack() as ends:
         handles = [
@@ -91,7 +89,7 @@ def test_a_client_asks_every_shard_once_for_rows_and_dense_variables() -> None:
     assert [data.requested for data in held] == [["pull"], ["pull"]]
 
 
-def test_what_was_pulled_belongs_to_the_caller(handle: RemoteShard) -> None:
+def test_pulled_arrays_are_owned_by_the_caller(handle: RemoteShard) -> None:
     pulled = handle.begin_pull(EVERYTHING, dense=True).result()
     for array in (*pulled.rows.values(), *pulled.dense.values()):
         array[...] = 7
@@ -99,7 +97,7 @@ def test_what_was_pulled_belongs_to_the_caller(handle: RemoteShard) -> None:
     assert not (again["factors"] == 7).any()
 
 
-def test_pushes_in_flight_are_applied_in_the_order_begun(
+def test_in_flight_pushes_are_applied_in_submission_order(
     held: ConcurrentShard, handle: RemoteShard
 ) -> None:
     pushes = [make_push(3, k * 10, k * 10 + 10) for k in range(40)]
@@ -117,7 +115,7 @@ def test_pushes_in_flight_are_applied_in_the_order_begun(
     assert held.shard.digest() == reference.digest()
 
 
-def test_order_is_kept_by_many_senders_of_their_own_partitions(
+def test_concurrent_senders_keep_per_partition_order(
     held: ConcurrentShard, handle: RemoteShard
 ) -> None:
     partitions = [f"p{k}" for k in range(4)]
@@ -152,7 +150,9 @@ def test_a_push_of_several_partitions_arrives_whole(
     assert handle.positions() == {"p": 10, "q/ä": 3}
 
 
-def test_pulls_are_answered_while_pushes_wait(held: ConcurrentShard, handle: RemoteShard) -> None:
+def test_pulls_are_served_while_pushes_are_blocked(
+    held: ConcurrentShard, handle: RemoteShard
+) -> None:
     held.gate.clear()
     push = handle.begin_push(make_push(1, 0, 10))
     assert handle.pull(EVERYTHING)["linear"].shape == (120, 1)
@@ -213,7 +213,7 @@ def test_large_pulled_rows_are_writable(handle) -> None:
     assert not rows.any()
 
 
-def test_nothing_of_the_arrays_is_needed_once_a_push_has_begun(
+def test_arrays_can_be_reused_once_a_push_has_started(
     held: ConcurrentShard, handle: RemoteShard
 ) -> None:
     held.gate.clear()
@@ -227,7 +227,7 @@ def test_nothing_of_the_arrays_is_needed_once_a_push_has_begun(
     assert held.shard.digest() == expected.digest()
 
 
-def test_a_rejected_push_takes_those_behind_it_along_and_nothing_else(
+def test_rejected_push_fails_only_the_pushes_queued_behind_it(
     held: ConcurrentShard, handle: RemoteShard
 ) -> None:
     held.gate.clear()
@@ -244,7 +244,7 @@ def test_a_rejected_push_takes_those_behind_it_along_and_nothing_else(
     assert handle.push(make_push(1, 10, 20)).applied
 
 
-def test_every_rejection_of_a_shard_is_raised_as_itself(
+def test_shard_rejections_are_raised_with_their_original_type(
     held: ConcurrentShard, handle: RemoteShard
 ) -> None:
     fids = np.arange(3, dtype=np.uint64)
@@ -271,7 +271,7 @@ def test_every_rejection_of_a_shard_is_raised_as_itself(
     assert held.shard.digest() == make().digest()
 
 
-def test_a_fence_keeps_former_owners_out(held: ConcurrentShard, handle: RemoteShard) -> None:
+def test_fence_rejects_former_partition_owners(held: ConcurrentShard, handle: RemoteShard) -> None:
     client = RoutingClient([handle])
     client.fence({"p": 5, "q": 2})
     client.fence({"p": 3})
@@ -283,7 +283,7 @@ def test_a_fence_keeps_former_owners_out(held: ConcurrentShard, handle: RemoteSh
 
 
 @pytest.mark.parametrize(("shard", "shards"), [(1, 2), (0, 2), (1, 1)])
-def test_whoever_asks_the_wrong_shard_is_told(
+def test_request_to_the_wrong_shard_is_rejected(
     server: ShardDataServer, shard: int, shards: int
 ) -> None:
     with closing(remote(server, shard, shards)) as handle:

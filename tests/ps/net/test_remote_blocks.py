@@ -27,9 +27,7 @@ if TYPE_CHECKING:
 pytestmark = pytest.mark.system
 
 
-def test_one_that_no_longer_leads_still_hands_out_its_blocks(
-    held: ConcurrentShard, handle: RemoteShard
-) -> None:
+def test_former_leader_still_serves_its_blocks(held: ConcurrentShard, handle: RemoteShard) -> None:
     handle.push(make_push(1, 0, 10))
     held.seal()
     held.leading = False
@@ -40,7 +38,7 @@ def test_one_that_no_longer_leads_still_hands_out_its_blocks(
     assert whole_base(handle.base()).epoch == 1
 
 
-def test_blocks_read_from_elsewhere_make_the_same_shard(
+def test_remotely_read_blocks_reproduce_the_shard(
     held: ConcurrentShard, handle: RemoteShard
 ) -> None:
     for step in range(5):
@@ -60,7 +58,7 @@ def test_blocks_read_from_elsewhere_make_the_same_shard(
     assert (raised.value.expected, raised.value.found) == (3, 6)
 
 
-def test_a_block_larger_than_any_piece_arrives_whole() -> None:
+def test_block_larger_than_the_chunk_size_arrives_intact() -> None:
     spec = replace(SPEC, tables=(replace(SPEC.tables[1], capacity_rows=300_000),), dense=())
     held = ConcurrentShard(Shard(spec))
     fids = np.arange(200_000, dtype=np.uint64)

@@ -57,7 +57,7 @@ def answered_in_time(call: Callable[[], T]) -> T:
             assert clock.monotonic_s() < until_s
 
 
-def test_a_fault_within_the_process_is_told_and_not_passed_off_as_its_death(
+def test_internal_shard_error_is_not_reported_as_unavailability(
     held: ConcurrentShard, handle: RemoteShard
 ) -> None:
     held.positions = lambda: {}[0]  # type: ignore[method-assign,index]
@@ -66,7 +66,7 @@ def test_a_fault_within_the_process_is_told_and_not_passed_off_as_its_death(
     assert not handle.is_unavailable
 
 
-def test_nobody_there_is_noticed_at_once(server: ShardDataServer) -> None:
+def test_absent_server_is_detected_immediately(server: ShardDataServer) -> None:
     server.stop()
     with closing(remote(server)) as handle:
         for call in calls_of(handle):
@@ -75,7 +75,7 @@ def test_nobody_there_is_noticed_at_once(server: ShardDataServer) -> None:
         assert handle.is_unavailable
 
 
-def test_one_that_does_not_answer_is_given_up_at_the_deadline(
+def test_unresponsive_shard_times_out_at_the_deadline(
     held: ConcurrentShard, server: ShardDataServer
 ) -> None:
     held.gate.clear()
@@ -147,7 +147,7 @@ def test_a_connection_that_the_shard_lost_is_reported_with_the_reason(handle) ->
     assert handle.push(make_push(1, 0, 10)).applied
 
 
-def test_a_shard_that_hangs_after_connecting_is_given_up_at_the_deadline(held, server) -> None:
+def test_shard_that_hangs_after_connecting_times_out_at_the_deadline(held, server) -> None:
     with closing(remote(server, deadline_s=0.3)) as handle:
         answered_in_time(handle.pull_dense)
         held.gate.clear()
@@ -156,7 +156,7 @@ def test_a_shard_that_hangs_after_connecting_is_given_up_at_the_deadline(held, s
 
 
 @pytest.mark.parametrize("ends", ["client", "server"])
-def test_a_connection_leaves_no_thread_or_socket_behind(held, ends) -> None:
+def test_connection_leaks_no_threads_or_sockets(held, ends) -> None:
     def channels():
         return [found for found in gc.get_objects() if type(found) is Channel]
 
@@ -169,7 +169,7 @@ def test_a_connection_leaves_no_thread_or_socket_behind(held, ends) -> None:
         until(lambda: all(end.fileno() < 0 for end in sockets), "both ends are closed")
 
 
-def test_closing_ends_what_is_in_flight(held: ConcurrentShard, server: ShardDataServer) -> None:
+def test_closing_aborts_in_flight_calls(held: ConcurrentShard, server: ShardDataServer) -> None:
     held.gate.clear()
     handle = remote(server)
     push = handle.begin_push(make_push(1, 0, 10))
@@ -195,7 +195,7 @@ def test_closing_ends_what_is_in_flight(held: ConcurrentShard, server: ShardData
 
 
 @pytest.mark.parametrize("end", [signal.SIGKILL, signal.SIGSTOP])
-def test_the_end_of_a_process_is_noticed_within_the_deadline(end: signal.Signals) -> None:
+def test_process_exit_is_detected_within_the_deadline(end: signal.Signals) -> None:
     process = Forked(serving_process.main)
     try:
         address = process.stdout.readline().strip()
@@ -218,7 +218,7 @@ def test_the_end_of_a_process_is_noticed_within_the_deadline(end: signal.Signals
         process.kill()
 
 
-def test_a_process_that_came_back_is_found_again(held: ConcurrentShard) -> None:
+def test_client_reconnects_to_a_restarted_process(held: ConcurrentShard) -> None:
     first = serve(held)
     first.start()
     port = int(first.address.rpartition(":")[2])
@@ -233,7 +233,7 @@ def test_a_process_that_came_back_is_found_again(held: ConcurrentShard) -> None:
             assert not handle.is_unavailable
 
 
-def test_a_port_that_is_taken_is_rejected(server: ShardDataServer, held: ConcurrentShard) -> None:
+def test_port_in_use_is_rejected(server: ShardDataServer, held: ConcurrentShard) -> None:
     port = int(server.address.rpartition(":")[2])
     with pytest.raises(SpecError, match="port"):
         ShardDataServer(held, token=TOKEN, port=port).start()
@@ -269,7 +269,7 @@ def test_a_worker_stops_connecting_once_the_leader_is_replaced() -> None:
                 pull.result()
 
 
-def test_a_worker_knows_every_shard_that_did_not_answer(server: ShardDataServer) -> None:
+def test_worker_tracks_every_unresponsive_shard(server: ShardDataServer) -> None:
     leaders = [Leader(0, server.address, 1), Leader(1, rejecting(), 1), Leader(2, rejecting(), 1)]
     connections = LeaderConnections(
         lambda to, _: RemoteShard(to.address, 0, 1, token=TOKEN, clock=SystemClock())

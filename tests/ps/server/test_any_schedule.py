@@ -46,7 +46,9 @@ def assert_reads_the_same(server: ShardServer, shard: Shard) -> None:
 
 @given(acts=ACTS, seed=st.integers(0, 1 << 32), blocks=st.sampled_from([1, 64]))
 @settings(max_examples=40, deadline=None)
-def test_a_shard_server_is_a_shard(acts: list[str], seed: int, blocks: int) -> None:
+def test_shard_server_matches_a_plain_shard_under_any_schedule(
+    acts: list[str], seed: int, blocks: int
+) -> None:
     """Saves that the coordinator never hears of and restores included: what they lose is pushed again."""
     with tempfile.TemporaryDirectory() as folder:
         world = World(Path(folder))
@@ -86,7 +88,7 @@ def test_a_shard_server_is_a_shard(acts: list[str], seed: int, blocks: int) -> N
         world.close()
 
 
-def test_without_a_shard_nothing_is_done(world: World) -> None:
+def test_server_without_a_shard_rejects_all_operations(world: World) -> None:
     server = world.server("a")
     status = server.hello()
     assert (status.role, status.shard, status.cursor, status.address) == ("empty", None, None, "a")
@@ -103,7 +105,7 @@ def test_without_a_shard_nothing_is_done(world: World) -> None:
         server.lead(1, 1, epoch=0)
 
 
-def test_only_who_leads_takes_pulls_and_pushes(world: World) -> None:
+def test_only_the_leader_accepts_pulls_and_pushes(world: World) -> None:
     server = world.server("a")
     assert server.restore(1, SPEC, 1, None).role == "following"
     with pytest.raises(NotLeadingError):
@@ -132,7 +134,7 @@ def test_only_who_leads_takes_pulls_and_pushes(world: World) -> None:
         server.check(0, 1, "push", generation - 1)
 
 
-def test_leading_twice_at_one_generation_is_leading_once(world: World) -> None:
+def test_lead_command_is_idempotent_within_a_generation(world: World) -> None:
     server = world.started("a")
     push(server, 1, 0)
     before = server.hello()
@@ -163,7 +165,7 @@ def test_a_command_of_an_earlier_term_is_rejected(world: World) -> None:
     assert server.lead(5, 9, epoch=0).role == "leading"
 
 
-def test_a_fence_holds_over_failover_and_restore(world: World) -> None:
+def test_fence_survives_failover_and_restore(world: World) -> None:
     server = world.started("a")
     push(server, 1, 0, generation=1)
     server.fence({"p": 7})
@@ -176,7 +178,7 @@ def test_a_fence_holds_over_failover_and_restore(world: World) -> None:
         assert push(instance, 1, 1, generation=7)
 
 
-def test_what_is_sealed_already_is_not_sealed_again(world: World) -> None:
+def test_sealed_epoch_is_not_sealed_again(world: World) -> None:
     server = world.started("a")
     push(server, 1, 0)
     assert server.seal(1, 5, 0) == server.seal(1, 5, 0) == server.seal(1, 3, 0) == Cursor(5, 1)
@@ -184,7 +186,7 @@ def test_what_is_sealed_already_is_not_sealed_again(world: World) -> None:
     assert (block.cursor, block.follows) == (Cursor(5, 1), Cursor(0, 0))
 
 
-def test_a_gap_to_the_store_is_told(world: World) -> None:
+def test_saving_with_a_gap_to_the_store_raises(world: World) -> None:
     server = world.started("a")
     push(server, 1, 0)
     world.seal(server)
@@ -196,7 +198,7 @@ def test_a_gap_to_the_store_is_told(world: World) -> None:
             server.save(1, wrong)
 
 
-def test_expiry_and_looking_at_rows(world: World) -> None:
+def test_server_supports_expiry_and_row_inspection(world: World) -> None:
     server = world.started("a")
     for step in range(3):
         push(server, 1, step)

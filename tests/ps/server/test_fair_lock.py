@@ -11,7 +11,7 @@ from trilith.ps.server.fair_lock import FairLock
 
 
 @pytest.mark.system
-def test_turns_come_in_the_order_they_were_asked_for() -> None:
+def test_lock_is_granted_in_request_order() -> None:
     turns, order = FairLock(), list[int]()
     turns.acquire()
     threads = []
@@ -35,7 +35,7 @@ def test_turns_come_in_the_order_they_were_asked_for() -> None:
     assert order == [0, 1, 2, 3, 4, 5]
 
 
-def test_who_gives_up_is_passed_over() -> None:
+def test_waiter_that_gives_up_is_skipped() -> None:
     turns = FairLock()
     turns.acquire()
     assert not turns.acquire(0.001)
@@ -45,7 +45,7 @@ def test_who_gives_up_is_passed_over() -> None:
 
 
 @pytest.mark.system
-def test_two_never_hold_it() -> None:
+def test_lock_is_mutually_exclusive() -> None:
     turns, inside, most = FairLock(), [0], [0]
 
     def run() -> None:

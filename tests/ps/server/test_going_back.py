@@ -46,7 +46,7 @@ def roll_back(world: World, to: int) -> RolledBack:
     seed=st.integers(0, 1 << 32),
 )
 @settings(max_examples=12, deadline=None)
-def test_going_back_takes_everybody_to_the_checkpoint(
+def test_rollback_returns_all_shard_copies_to_the_checkpoint(
     saves: int, to: int, quiet: int, again: int, seed: int
 ) -> None:
     """Epochs in which nothing happened come between, and the store,
@@ -88,7 +88,7 @@ def go_back_again(world: World, to: int) -> RolledBack:
     )
 
 
-def test_what_was_not_saved_is_not_left_behind_unseen(world: World) -> None:
+def test_rollback_with_unsaved_updates_is_rejected(world: World) -> None:
     grown(world, 3)
     leader = world.servers["a"]
     push(leader, 1, 3)
@@ -99,7 +99,7 @@ def test_what_was_not_saved_is_not_left_behind_unseen(world: World) -> None:
     assert push(leader, 1, 4)
 
 
-def test_going_back_needs_a_later_generation_and_term(world: World) -> None:
+def test_rollback_requires_a_newer_generation_and_term(world: World) -> None:
     grown(world, 3)
     leader = world.servers["a"]
     before = leader.digest()
@@ -112,7 +112,7 @@ def test_going_back_needs_a_later_generation_and_term(world: World) -> None:
         world.server("b").roll_back(1, world.manifests[0], world.manifests[-1], 9, epoch=9)
 
 
-def test_owners_are_not_gone_back_behind(world: World) -> None:
+def test_rollback_preserves_partition_fences(world: World) -> None:
     grown(world, 2)
     leader = world.servers["a"]
     leader.fence({"p": 6})
@@ -122,7 +122,7 @@ def test_owners_are_not_gone_back_behind(world: World) -> None:
     assert push(leader, 1, 1, generation=6)
 
 
-def test_a_restored_shard_goes_back_as_well(world: World) -> None:
+def test_restored_shard_can_be_rolled_back(world: World) -> None:
     """The leader died just before: its successor from the store stands at the present, too."""
     grown(world, 4)
     world.kill(world.servers["a"])

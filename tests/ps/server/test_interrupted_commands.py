@@ -63,7 +63,7 @@ def learn_again(server: ShardServer, steps: int) -> None:
 
 @pytest.mark.system
 @pytest.mark.parametrize("mark", SAVING, ids=str)
-def test_a_leader_may_die_before_any_step_of_sealing_and_saving(world: World, mark: Mark) -> None:
+def test_leader_crash_at_any_seal_or_save_step_is_recoverable(world: World, mark: Mark) -> None:
     leader = world.started("a")
     standby = world.standby("b", leader)
     push(leader, 1, 0)
@@ -83,7 +83,7 @@ def test_a_leader_may_die_before_any_step_of_sealing_and_saving(world: World, ma
 
 
 @pytest.mark.parametrize("mark", SAVING, ids=str)
-def test_sealing_and_saving_may_be_interrupted_and_repeated(world: World, mark: Mark) -> None:
+def test_interrupted_seal_and_save_can_be_retried(world: World, mark: Mark) -> None:
     leader = world.started("a")
     reader = Shard(SPEC)
     push(leader, 1, 0)
@@ -102,9 +102,7 @@ def test_sealing_and_saving_may_be_interrupted_and_repeated(world: World, mark: 
 
 @pytest.mark.system
 @pytest.mark.parametrize("mark", COMMANDS, ids=lambda mark: f"{mark}-line-{mark.line}")
-def test_following_leading_and_going_back_may_be_interrupted_and_repeated(
-    world: World, mark: Mark
-) -> None:
+def test_interrupted_follow_lead_and_rollback_can_be_retried(world: World, mark: Mark) -> None:
     """One after another in every world, so that each step is come to."""
     came: list[Mark] = []
     leader = world.started("a")

@@ -46,7 +46,7 @@ def trained(world):
     return job, manifests
 
 
-def test_blocks_that_are_read_in_pieces_restore_and_compact_whole(world, monkeypatch):
+def test_blocks_read_in_chunks_are_fully_restored_and_compacted(world, monkeypatch):
     use_small_pieces(monkeypatch)
     job, [*_, manifest] = trained(world)
     monkeypatch.setattr(world.location, "read", None)
@@ -57,7 +57,7 @@ def test_blocks_that_are_read_in_pieces_restore_and_compact_whole(world, monkeyp
     assert [shard.digest() for shard in found] == [shard.digest() for shard in job.shards]
 
 
-def test_a_damaged_block_yields_no_piece(world, monkeypatch):
+def test_corrupt_block_yields_no_chunks(world, monkeypatch):
     use_small_pieces(monkeypatch)
     grown(world, 1)
     whole = world.location.read(name := block_name(0, world.stands))
@@ -96,7 +96,7 @@ def test_a_rollback_publishes_exactly_the_rows_that_differ(world, monkeypatch, s
 
 
 @pytest.mark.parametrize("column", ["last_seen_s", "weights", "state"])
-def test_one_bit_makes_a_row_differ(world, column):
+def test_single_bit_change_marks_a_row_as_different(world, column):
     grown(world, 1)
     table = world.restored().table(SPEC.tables[1].name)
     rows = table.export()

@@ -14,7 +14,7 @@ from trilith.ps.server.concurrent_shard import ShardServerLimits
 PROCESS = ShardServerLimits(rows_bytes=1_000_000)
 
 
-def test_a_running_server_takes_a_new_share_up_to_the_limit_of_its_process(tmp_path) -> None:
+def test_running_server_accepts_a_new_memory_share_up_to_the_process_limit(tmp_path) -> None:
     server = World(tmp_path).server("a", PROCESS)
     found = [server.restore(1, SPEC, 1, None, share) for share in (400, 800, 10**9, None)]
     limits = [server.status.memory_limit_bytes for server in found]
@@ -22,7 +22,7 @@ def test_a_running_server_takes_a_new_share_up_to_the_limit_of_its_process(tmp_p
 
 
 @pytest.mark.parametrize("evicts", [False, True])
-def test_a_store_above_the_share_opens_whole_and_never_shrinks(tmp_path, evicts) -> None:
+def test_store_larger_than_the_memory_share_loads_fully_and_never_shrinks(tmp_path, evicts) -> None:
     world = World(tmp_path, replace(SPEC, evicts=evicts))
     before = world.started("a")
     for step in range(20):
@@ -38,7 +38,7 @@ def test_a_store_above_the_share_opens_whole_and_never_shrinks(tmp_path, evicts)
 
 
 @pytest.mark.system
-def test_a_standby_takes_the_share_too(tmp_path) -> None:
+def test_standby_also_applies_the_memory_share(tmp_path) -> None:
     world = World(tmp_path)
     leader, standby = world.started("a"), world.server("b", PROCESS)
     standby.follow(1, SPEC, 1, None, leader.address, 400)

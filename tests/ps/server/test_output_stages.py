@@ -91,7 +91,7 @@ def test_the_next_push_trains_its_rows_unless_it_changes_the_outputs_at_once(
 
 
 @pytest.mark.system
-def test_a_model_version_has_the_whole_push(shard, halfway):
+def test_model_version_includes_the_whole_push(shard, halfway):
     threads, resume = halfway
     before = shard.uncommitted.end
     seal = threads.submit(shard.seal, None, 0)

@@ -52,7 +52,7 @@ def servers(tmp_path: Path) -> Iterator[list[ShardServer]]:
 
 
 @pytest.mark.system
-def test_a_worker_and_a_standby_elsewhere(servers: list[ShardServer]) -> None:
+def test_remote_worker_and_standby_work_over_the_network(servers: list[ShardServer]) -> None:
     leader, standby = servers
     leader.restore(1, SPEC, 1, None)
     worker = reach(leader.address, 0, 1)

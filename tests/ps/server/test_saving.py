@@ -40,7 +40,7 @@ def test_epochs_are_saved_as_one_block(world: World) -> None:
     assert world.restored().digest() == leader.digest()
 
 
-def test_a_save_repeated_is_one_save(world: World) -> None:
+def test_save_is_idempotent(world: World) -> None:
     leader = world.started("a")
     learn(world, 0, 2)
     first = leader.save(1, world.stands)
@@ -52,7 +52,7 @@ def test_a_save_repeated_is_one_save(world: World) -> None:
     assert world.restored().digest() == leader.digest()
 
 
-def test_nothing_is_written_of_epochs_in_which_nothing_happened(world: World) -> None:
+def test_empty_epochs_are_not_written(world: World) -> None:
     leader = world.started("a")
     learn(world, 0, 1)
     world.save(leader)
@@ -69,7 +69,7 @@ def test_nothing_is_written_of_epochs_in_which_nothing_happened(world: World) ->
 
 
 @pytest.mark.parametrize("written", [False, True])
-def test_a_store_that_fails_is_synthetic_for(
+def test_save_recovers_after_store_failures(
     world: World, written: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Whether the file was there before the store said that it was not, or was not."""
@@ -95,7 +95,9 @@ def test_a_store_that_fails_is_synthetic_for(
 
 @pytest.mark.system
 @pytest.mark.parametrize("committed", [False, True])
-def test_between_a_save_and_its_commit_everybody_may_die(world: World, committed: bool) -> None:
+def test_crash_of_all_servers_between_save_and_commit_is_recoverable(
+    world: World, committed: bool
+) -> None:
     """The leader, and the coordinator: nobody knows whether the commit was made but the store."""
     leader = world.started("a")
     standby = world.standby("b", leader)
@@ -114,7 +116,7 @@ def test_between_a_save_and_its_commit_everybody_may_die(world: World, committed
 
 
 @pytest.mark.system
-def test_a_standby_that_fell_behind_the_store_says_so(world: World) -> None:
+def test_standby_reports_falling_behind_the_store(world: World) -> None:
     """It began with a base of the leader, beyond the store: then the store is what to go on from."""
     leader = world.started("a", ShardServerLimits(log_blocks=1))
     learn(world, 0, 3)
@@ -128,7 +130,7 @@ def test_a_standby_that_fell_behind_the_store_says_so(world: World) -> None:
 
 
 @pytest.mark.system
-def test_a_standby_knows_of_itself_what_the_store_has(world: World) -> None:
+def test_standby_discovers_the_store_cursor_by_itself(world: World) -> None:
     """It looks where the store is before it merges blocks between which it may stand."""
     leader = world.started("a")
     standby = world.standby("b", leader, ShardServerLimits(unsaved_blocks=16))
@@ -148,7 +150,7 @@ def test_a_standby_knows_of_itself_what_the_store_has(world: World) -> None:
 
 @pytest.mark.system
 @pytest.mark.parametrize("reachable", [True, False])
-def test_a_standby_follows_on_whether_the_store_can_be_seen_or_not(
+def test_standby_keeps_following_when_the_store_is_unreachable(
     world: World, reachable: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     leader = world.started("a")
@@ -173,7 +175,7 @@ def test_a_standby_follows_on_whether_the_store_can_be_seen_or_not(
 
 
 @pytest.mark.system
-def test_a_slow_store_holds_up_neither_seals_nor_pushes(
+def test_slow_store_does_not_block_seals_or_pushes(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     leader = world.started("a")

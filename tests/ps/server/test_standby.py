@@ -35,7 +35,7 @@ ACTS = st.lists(
 
 @given(acts=ACTS, seed=st.integers(0, 1 << 32), log_blocks=st.sampled_from([1, 600]))
 @settings(max_examples=25, deadline=None)
-def test_whoever_leads_everything_is_learned_once(
+def test_every_push_is_applied_once_across_failovers(
     acts: list[str], seed: int, log_blocks: int
 ) -> None:
     """Leaders die between any two steps; what died with them is pushed again, and nothing twice."""
@@ -90,7 +90,7 @@ def test_whoever_leads_everything_is_learned_once(
         world.close()
 
 
-def test_what_began_amid_an_epoch_does_not_lead_before_its_end(
+def test_standby_ignores_a_mid_epoch_base_snapshot_until_the_epoch_is_sealed(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """It has what its leader learned since the last epoch, which no block of its own would have."""
@@ -124,7 +124,7 @@ def test_what_began_amid_an_epoch_does_not_lead_before_its_end(
     assert reader.digest() == standby.digest()
 
 
-def test_a_promoted_standby_saves_what_the_dead_leader_had_not(world: World) -> None:
+def test_promoted_standby_saves_the_dead_leaders_unsaved_blocks(world: World) -> None:
     leader = world.started("a")
     standby = world.standby("b", leader)
     for step in range(3):
@@ -152,7 +152,7 @@ def test_a_promoted_standby_saves_what_the_dead_leader_had_not(world: World) -> 
     assert again.digest() == standby.digest()
 
 
-def test_a_commit_the_leader_never_heard_of_is_no_gap(world: World) -> None:
+def test_commit_unknown_to_the_leader_causes_no_gap(world: World) -> None:
     """The store may stand where the last save ended, or where it stood before."""
     leader = world.started("a")
     standby = world.standby("b", leader)
@@ -169,7 +169,7 @@ def test_a_commit_the_leader_never_heard_of_is_no_gap(world: World) -> None:
     assert world.restored().digest() == standby.digest()
 
 
-def test_readers_go_on_from_the_promoted_standby(world: World) -> None:
+def test_readers_resume_from_the_promoted_standby(world: World) -> None:
     leader = world.started("a")
     standby = world.standby("b", leader)
     push(leader, 1, 0)
@@ -186,7 +186,7 @@ def test_readers_go_on_from_the_promoted_standby(world: World) -> None:
     assert reader.digest() == standby.digest()
 
 
-def test_a_base_between_promotion_and_the_first_epoch_leads_on(world: World) -> None:
+def test_reader_can_follow_from_a_base_snapshot_taken_right_after_promotion(world: World) -> None:
     leader = world.started("a")
     standby = world.standby("b", leader)
     push(leader, 1, 0)
@@ -203,7 +203,7 @@ def test_a_base_between_promotion_and_the_first_epoch_leads_on(world: World) -> 
     assert reader.digest() == standby.digest()
 
 
-def test_to_lead_is_to_follow_no_more(world: World) -> None:
+def test_promoted_standby_stops_following(world: World) -> None:
     """A leader that is replaced while it lives is not listened to, whatever it still seals."""
     leader = world.started("a")
     standby = world.standby("b", leader)
@@ -224,7 +224,7 @@ def test_to_lead_is_to_follow_no_more(world: World) -> None:
     assert leader.digest() == expected.digest()
 
 
-def test_a_standby_outlives_its_leaders_absence(world: World) -> None:
+def test_standby_survives_a_leader_outage(world: World) -> None:
     leader = world.started("a")
     standby = world.standby("b", leader)
     push(leader, 1, 0)
@@ -239,7 +239,7 @@ def test_a_standby_outlives_its_leaders_absence(world: World) -> None:
     until(lambda: standby.hello().last_error is None, lambda: "the standby over its error")
 
 
-def test_told_where_the_store_is_a_standby_forgets(world: World) -> None:
+def test_standby_drops_saved_blocks_when_given_the_store_cursor(world: World) -> None:
     leader = world.started("a")
     standby = world.standby("b", leader)
     for step in range(4):
@@ -254,7 +254,7 @@ def test_told_where_the_store_is_a_standby_forgets(world: World) -> None:
     assert standby.save(1, world.stands).quiet
 
 
-def test_pushes_beside_seals_reach_the_standby(
+def test_pushes_concurrent_with_seals_reach_the_standby(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """They take turns with the pieces of epochs that are being gathered, and with bases."""

@@ -16,7 +16,7 @@ pytestmark = pytest.mark.system
 AFTER_S = 2.0
 
 
-def test_epochs_go_on_while_nobody_asks_for_them(tmp_path: Path) -> None:
+def test_epochs_are_sealed_without_coordinator_commands(tmp_path: Path) -> None:
     """Readers get what is learned, the store loses nothing, and whoever comes back counts on from the highest."""
     world = World(tmp_path)
     leader = world.started("a")
@@ -41,7 +41,7 @@ def test_epochs_go_on_while_nobody_asks_for_them(tmp_path: Path) -> None:
     world.close()
 
 
-def test_only_a_leader_seals_by_itself(tmp_path: Path) -> None:
+def test_only_the_leader_seals_automatically(tmp_path: Path) -> None:
     world = World(tmp_path)
     leader = world.started("a")
     standby = world.standby("b", leader)

@@ -48,7 +48,7 @@ def taken(held: UncommittedBlocks, after: Cursor) -> Shard:
     seed=st.integers(0, 1 << 32),
 )
 @settings(max_examples=40, deadline=None)
-def test_merging_loses_no_place_the_store_may_stand_at(
+def test_merging_preserves_every_possible_store_cursor(
     pushes: list[bool], saves: set[int], seed: int
 ) -> None:
     held, expected = uncommitted(), make()
@@ -71,7 +71,7 @@ def test_merging_loses_no_place_the_store_may_stand_at(
 
 @given(pushes=st.lists(st.booleans(), min_size=2, max_size=8), data=st.data())
 @settings(max_examples=40, deadline=None)
-def test_what_the_store_has_is_forgotten(pushes: list[bool], data: st.DataObject) -> None:
+def test_committed_blocks_are_dropped(pushes: list[bool], data: st.DataObject) -> None:
     held, blocks = uncommitted(), blocks_of(1, pushes)
     for block in blocks:
         held.add(block, {})
@@ -85,7 +85,7 @@ def test_what_the_store_has_is_forgotten(pushes: list[bool], data: st.DataObject
             held.take(earlier.cursor)
 
 
-def test_what_was_sealed_later_is_left_for_later() -> None:
+def test_blocks_sealed_later_are_kept_for_the_next_save() -> None:
     held, blocks = uncommitted(), blocks_of(1, [True] * 4)
     for block in blocks:
         held.add(block, {})
@@ -98,7 +98,7 @@ def test_what_was_sealed_later_is_left_for_later() -> None:
     assert len(merged) == 4
 
 
-def test_a_block_that_does_not_follow_is_rejected() -> None:
+def test_non_consecutive_block_is_rejected() -> None:
     held, blocks = uncommitted(), blocks_of(1, [True, True, True])
     held.add(blocks[0], {})
     with pytest.raises(BlockGapError):
@@ -109,7 +109,7 @@ def test_a_block_that_does_not_follow_is_rejected() -> None:
     assert (merged.follows, merged.cursor) == (Cursor(0, 0), Cursor(3, 0))
 
 
-def test_merging_is_worth_its_while() -> None:
+def test_merges_are_amortized() -> None:
     """By size it waits for twice what the last merge left, so that it does not merge all the time."""
     held = uncommitted(max_blocks=1_000, max_bytes=1)
     merges = 0
@@ -122,7 +122,7 @@ def test_merging_is_worth_its_while() -> None:
     assert len(held) < 40
 
 
-def test_quiet_is_when_nothing_but_numbers_has_changed() -> None:
+def test_blocks_are_quiet_if_only_epoch_numbers_changed() -> None:
     shard = make()
     shard.push(make_push(1, 0, 1))
     before = shard.seal(0)

@@ -58,7 +58,7 @@ def pruned(
 
 
 @given(st.lists(st.tuples(st.floats(0.1, 50), st.sampled_from([0, 0, -YEAR_S, -50, 60, YEAR_S]))))
-def test_own_checkpoints_go_when_their_time_has_passed_whatever_the_clock_is_set_to(
+def test_own_checkpoints_expire_by_elapsed_time_despite_clock_changes(
     steps: list[tuple[float, int]],
 ) -> None:
     clock = SteppingClock()
@@ -90,7 +90,7 @@ def test_memory_is_bounded_by_the_checkpoints_that_are_kept(age_s: float | None)
 
 
 @pytest.mark.parametrize("step_s", [YEAR_S, -YEAR_S])
-def test_a_start_after_a_step_deletes_by_number_only(step_s: int) -> None:
+def test_start_after_a_clock_jump_prunes_by_count_only(step_s: int) -> None:
     clock = SteppingClock()
     before = [make_manifest(n, [], created_us=START_US + n * 1_000_000) for n in range(1, 11)]
     clock.pass_s(11)
@@ -102,7 +102,7 @@ def test_a_start_after_a_step_deletes_by_number_only(step_s: int) -> None:
     assert pruned(before, clock, ages)[0] == [1, 2, 3, 4, 5]  # once they are that old for sure
 
 
-def test_a_step_that_an_earlier_process_saw_deletes_nothing() -> None:
+def test_clock_jump_in_an_earlier_process_deletes_no_checkpoints() -> None:
     clock = SteppingClock()
     stamps = [START_US + n * 1_000_000 for n in range(5)]
     stamps += [stamp + YEAR_S * 1_000_000 for stamp in stamps]
@@ -111,7 +111,7 @@ def test_a_step_that_an_earlier_process_saw_deletes_nothing() -> None:
     assert pruned(manifests, clock, CheckpointAges(clock)) == ([], 5)
 
 
-def test_without_a_running_job_ages_go_by_stamps_until_these_contradict_each_other() -> None:
+def test_without_a_running_job_ages_use_timestamps_unless_inconsistent() -> None:
     clock = SteppingClock()
     manifests = [make_manifest(n, [], created_us=START_US + n * 1_000_000) for n in range(1, 6)]
     clock.pass_s(3 + LIMIT_S)

@@ -60,7 +60,7 @@ def small_sections(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.parametrize("rows", [0, 1, 40, 3000])
-def test_a_base_reads_back_as_it_was_written(rows: int, small_sections: None) -> None:
+def test_base_snapshot_round_trips(rows: int, small_sections: None) -> None:
     _, location, base = stored(rows)
     reader = BaseReader(location, 2, AT)
     assert reader.model == "m"
@@ -122,7 +122,7 @@ def test_the_pieces_of_a_section_are_concatenated() -> None:
     assert found == held_by({"users": piece} for piece in pieces)
 
 
-def test_an_unfinished_base_leaves_no_file() -> None:
+def test_unfinished_base_snapshot_leaves_no_file() -> None:
     files, location = folder()
     with pytest.raises(RuntimeError, match="closed before finish"), BaseWriter(location, 2, AT):
         pass
@@ -160,7 +160,7 @@ def test_every_flipped_byte_is_detected() -> None:
             read_all(location)
 
 
-def test_damage_that_the_reader_thread_finds_is_raised_to_the_caller() -> None:
+def test_corruption_found_by_the_reader_thread_is_raised_to_the_caller() -> None:
     files, location, _ = stored(13)
     last = [*BaseReader(location, 2, AT).tables.values()][-1].sections[-1]
     damaged = bytearray(files.files[NAME])
@@ -191,7 +191,9 @@ def test_a_file_that_shrinks_while_it_is_read_is_detected() -> None:
         reader.verify()
 
 
-def test_another_version_is_foreign_and_says_which(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_unsupported_format_version_is_reported_with_its_number(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     files, location, _ = stored()
     whole = files.files[NAME]
     files.files[NAME] = base_format._prelude(7) + whole[64:]
@@ -199,7 +201,7 @@ def test_another_version_is_foreign_and_says_which(monkeypatch: pytest.MonkeyPat
         read_all(location)
 
 
-def test_a_misnamed_base_is_detected() -> None:
+def test_misnamed_base_snapshot_is_detected() -> None:
     files, location, _ = stored()
     for shard, at in ((1, AT), (2, Cursor(9, 2)), (2, Cursor(8, 1))):
         files.files[base_name(shard, at)] = files.files[NAME]
@@ -207,7 +209,7 @@ def test_a_misnamed_base_is_detected() -> None:
             BaseReader(location, shard, at)
 
 
-def test_a_missing_base_raises_a_store_error() -> None:
+def test_missing_base_snapshot_raises_a_store_error() -> None:
     _, location = folder()
     with pytest.raises(StoreError):
         BaseReader(location, 2, AT)
@@ -225,7 +227,7 @@ def test_a_missing_base_raises_a_store_error() -> None:
     )
 )
 @settings(max_examples=300, deadline=None)
-def test_a_forged_footer_with_a_right_checksum_is_corrupt(footer: object) -> None:
+def test_forged_footer_with_a_valid_checksum_is_reported_as_corrupt(footer: object) -> None:
     files, location = folder()
     for fields in (
         footer,
@@ -241,7 +243,7 @@ def test_a_forged_footer_with_a_right_checksum_is_corrupt(footer: object) -> Non
             read_all(location)
 
 
-def test_a_block_file_reads_back_as_it_was_written() -> None:
+def test_block_file_round_trips() -> None:
     files, location = folder()
     rng = np.random.default_rng(5)
     block = make_block(4, {"users": table_delta(rng, (3, 2), range(9), (50, 51))}, after=AT)
@@ -251,7 +253,7 @@ def test_a_block_file_reads_back_as_it_was_written() -> None:
         read_block(location, 2, block.cursor, "other")
 
 
-def test_damaged_and_misplaced_block_files_are_named() -> None:
+def test_corrupt_and_misplaced_block_files_are_reported_by_name() -> None:
     files, location = folder()
     block = make_block(4)
     write_block(location, block)
@@ -275,7 +277,7 @@ def test_damaged_and_misplaced_block_files_are_named() -> None:
             read_block(location, 2, block.cursor)
 
 
-def test_a_block_file_of_another_version_says_which() -> None:
+def test_block_file_with_an_unsupported_version_reports_that_version() -> None:
     files, location = folder()
     block = make_block(4)
     write_block(location, block)

@@ -83,7 +83,7 @@ def test_a_manifest_is_read_in_full(location: Location) -> None:
 
 
 @pytest.mark.system
-def test_an_epoch_without_a_checkpoint_names_the_nearest(location: Location) -> None:
+def test_missing_epoch_error_suggests_the_nearest_checkpoint(location: Location) -> None:
     with pytest.raises(NoCheckpointError, match="none at all"):
         CheckpointCatalog(location).read_epoch(3)
     put(location, make_manifest(2), make_manifest(5), make_manifest(9))
@@ -140,7 +140,7 @@ def test_the_newest_cursor_is_the_highest_of_any_file(location: Location) -> Non
 
 
 @pytest.mark.system
-def test_a_late_commit_of_a_fenced_writer_is_older(location: Location) -> None:
+def test_late_commit_of_a_fenced_writer_sorts_as_older(location: Location) -> None:
     late = make_manifest(12, [chain(0, None, [12])])
     put(
         location,
@@ -205,7 +205,7 @@ HISTORY = [
         (blocks(6), None),
     ],
 )
-def test_a_damaged_base_is_replaced_by_the_files_it_was_made_of(
+def test_corrupt_base_snapshot_falls_back_to_its_source_files(
     damaged: set[str], expected: tuple[int | None, list[int]] | None
 ) -> None:
     found = inventory(HISTORY).chain_without(HISTORY[-1], damaged)
@@ -222,7 +222,7 @@ def test_a_missing_file_counts_as_damaged() -> None:
     assert found == one_shard(6, 2, [3, 4, 5, 6])
 
 
-def test_a_base_replaces_damaged_blocks_before_it() -> None:
+def test_base_snapshot_replaces_earlier_corrupt_blocks() -> None:
     history = [one_shard(6, None, [1, 2, 3, 4, 5, 6])]
     found = inventory(history, bases=[2, 4]).chain_without(history[0], blocks(1, 3))
     assert found == one_shard(6, 4, [5, 6])
@@ -231,13 +231,13 @@ def test_a_base_replaces_damaged_blocks_before_it() -> None:
     assert at_the_end == one_shard(6, 6, [])
 
 
-def test_chains_of_another_number_of_shards_replace_nothing() -> None:
+def test_chains_with_a_different_shard_count_are_not_used_as_fallback() -> None:
     two = make_manifest(5, [chain(0, None, [4, 5]), chain(1, None, [4, 5])])
     whole = inventory([two, one_shard(6, 5, [6])])
     assert whole.chain_without(one_shard(6, 5, [6]), based(5)) is None
 
 
-def test_the_newest_whole_checkpoint_avoids_damaged_files() -> None:
+def test_newest_intact_checkpoint_avoids_corrupt_files() -> None:
     found = inventory(HISTORY)
     for damaged, epoch in [
         (set(), 6),

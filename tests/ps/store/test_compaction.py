@@ -57,7 +57,7 @@ def chain_of(base: Cursor | None, blocks: Sequence[Block]) -> ShardChain:
     memory_bytes=st.sampled_from([0, 2000, PLENTY]),
 )
 @settings(max_examples=30, deadline=None)
-def test_a_compacted_chain_holds_what_its_blocks_hold(
+def test_compacted_chain_has_the_same_content_as_its_blocks(
     seed: int, cuts: list[int], fids: int, section_bytes: int, memory_bytes: int
 ) -> None:
     files, location = folder()
@@ -99,7 +99,7 @@ def test_compacting_twice_writes_nothing() -> None:
         compact(location, chain_of(None, []), memory_bytes=PLENTY)
 
 
-def test_a_table_may_be_empty_appear_and_lose_all_its_rows() -> None:
+def test_compaction_handles_empty_new_and_emptied_tables() -> None:
     _, location = folder()
     rng = np.random.default_rng(1)
     users = SHAPES["users"]
@@ -120,7 +120,7 @@ def test_a_table_may_be_empty_appear_and_lose_all_its_rows() -> None:
     assert {name: table.rows for name, table in tables.items()} == {"items": 1, "users": 0}
 
 
-def test_a_small_base_takes_large_blocks_in_little_memory(
+def test_compacting_large_blocks_into_a_small_base_uses_little_memory(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(base_format, "SECTION_BYTES", 5000)
@@ -147,7 +147,7 @@ def test_a_small_base_takes_large_blocks_in_little_memory(
     )
 
 
-def test_one_bucket_may_hold_more_than_a_section(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_bucket_may_be_larger_than_a_section(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(base_format, "SECTION_BYTES", 200)
     _, location = folder()
     rng = np.random.default_rng(1)
@@ -162,7 +162,7 @@ def test_one_bucket_may_hold_more_than_a_section(monkeypatch: pytest.MonkeyPatch
     assert held_in(location, Cursor(2, 1)) == held_by(block.tables for block in blocks)
 
 
-def test_a_damaged_or_broken_chain_leaves_no_base() -> None:
+def test_corrupt_or_broken_chain_produces_no_base_snapshot() -> None:
     files, location = folder()
     blocks = random_chain(5, 4)
     for block in blocks:
@@ -193,7 +193,7 @@ def test_a_damaged_or_broken_chain_leaves_no_base() -> None:
     assert files.files == before
 
 
-def test_a_table_of_another_shape_is_rejected() -> None:
+def test_table_with_a_different_shape_is_rejected() -> None:
     files, location = folder()
     rng = np.random.default_rng(1)
     blocks = [
@@ -209,7 +209,7 @@ def test_a_table_of_another_shape_is_rejected() -> None:
     assert base_name(2, blocks[1].cursor) not in files.files
 
 
-def test_progress_rises_to_its_end() -> None:
+def test_progress_increases_to_the_total() -> None:
     _, location = folder()
     blocks = random_chain(3, 4, fids=3000, most=1000)
     for block in blocks:
@@ -228,7 +228,7 @@ def test_progress_rises_to_its_end() -> None:
     assert all(done <= total for done, total in seen)
 
 
-def test_the_header_of_a_chain_is_a_base_at_its_cursor() -> None:
+def test_chain_header_describes_a_base_snapshot_at_the_chain_cursor() -> None:
     _, location = folder()
     blocks = [replace(block, base=False) for block in random_chain(3, 2)]
     for block in blocks:

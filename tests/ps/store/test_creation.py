@@ -58,7 +58,7 @@ def opened(
 
 
 @pytest.mark.parametrize("condition", CONDITIONS)
-def test_a_file_is_created_once_whatever_becomes_of_the_condition(
+def test_create_is_exclusive_with_or_without_conditional_writes(
     dialect: Dialect, condition: str
 ) -> None:
     dialect.condition = condition
@@ -72,9 +72,7 @@ def test_a_file_is_created_once_whatever_becomes_of_the_condition(
 
 
 @pytest.mark.parametrize("condition", CONDITIONS)
-def test_of_many_who_write_at_the_same_moment_one_has_created_the_file(
-    dialect: Dialect, condition: str
-) -> None:
+def test_exactly_one_concurrent_writer_creates_the_file(dialect: Dialect, condition: str) -> None:
     dialect.condition = condition
     callers = 4
     settled = threading.Condition()
@@ -109,7 +107,7 @@ def test_of_many_who_write_at_the_same_moment_one_has_created_the_file(
     assert [b"%d" % number for number in made] == [opened().read("claims/a")]
 
 
-def test_two_coordinators_never_hold_one_lease_where_the_condition_is_ignored(
+def test_lease_is_exclusive_if_the_server_ignores_write_conditions(
     dialect: Dialect, clock: ManualClock
 ) -> None:
     dialect.condition = "ignore"
@@ -117,7 +115,7 @@ def test_two_coordinators_never_hold_one_lease_where_the_condition_is_ignored(
         take(opened(), clock, elsewhere("job b"))
 
 
-def test_who_replaces_a_file_too_late_gives_up(dialect: Dialect) -> None:
+def test_slow_create_fails_if_the_server_ignores_write_conditions(dialect: Dialect) -> None:
     dialect.condition = "ignore"
     clock = ManualClock()
     dialect.before_put = lambda _: clock.advance_s(SETTLE_S)
@@ -127,7 +125,7 @@ def test_who_replaces_a_file_too_late_gives_up(dialect: Dialect) -> None:
 
 
 @pytest.mark.parametrize("rejected", ["x-amz-sdk-checksum", "x-amz-checksum", "x-amz-trailer"])
-def test_a_server_that_rejects_newer_checksums_is_written_to(
+def test_writes_succeed_on_a_server_that_rejects_newer_checksums(
     dialect: Dialect, rejected: str
 ) -> None:
     dialect.rejected = (rejected,)
@@ -137,7 +135,7 @@ def test_a_server_that_rejects_newer_checksums_is_written_to(
     assert store.read("blocks/a") == b"data"
 
 
-def test_a_bucket_that_asks_for_checksums_gets_them(dialect: Dialect) -> None:
+def test_checksums_are_sent_if_the_bucket_requires_them(dialect: Dialect) -> None:
     dialect.asks_for_checksum = True
     store = opened()
     store.write("blocks/a", [b"data"])
@@ -146,7 +144,7 @@ def test_a_bucket_that_asks_for_checksums_gets_them(dialect: Dialect) -> None:
     assert dialect.puts == 4  # one was refused, and the first creation is written twice
 
 
-def test_writes_that_meet_are_repeated(dialect: Dialect) -> None:
+def test_conflicting_writes_are_retried(dialect: Dialect) -> None:
     store = opened()
     assert store.create("claims/a", b"x")
     dialect.answers = [(409, "ConditionalRequestConflict")] * 2
@@ -163,7 +161,7 @@ def test_writes_that_meet_are_repeated(dialect: Dialect) -> None:
         (404, "NoSuchBucket", "check that the store exists, is reachable"),
     ],
 )
-def test_an_error_of_the_server_is_named_with_what_to_do(
+def test_server_error_is_reported_with_advice(
     dialect: Dialect, status: int, code: str, what_to_do: str
 ) -> None:
     dialect.answers = [(status, code)] * 4

@@ -100,7 +100,7 @@ def test_a_footer_must_describe_all_buckets_within_its_limits(width, sections, f
 
 
 @pytest.mark.parametrize("tail_bytes", [32, 33, 100, 1 << 16])
-def test_a_footer_is_read_whole_however_long_it_is(store, monkeypatch, tail_bytes):
+def test_footer_of_any_length_is_read_completely(store, monkeypatch, tail_bytes):
     monkeypatch.setattr(base_reader, "_TAIL_BYTES", tail_bytes)
     write_base(store, block := make_block(1, ROWS, base=True))
     reader = BaseReader(store, block.shard, block.cursor)
@@ -118,7 +118,7 @@ def test_a_footer_is_read_whole_however_long_it_is(store, monkeypatch, tail_byte
         (lambda writer: writer.finish(make_block(2, base=True)), "belongs to another"),
     ],
 )
-def test_a_base_snapshot_is_not_written_from_parts_that_do_not_fit(store, write, fault):
+def test_base_snapshot_is_not_written_from_inconsistent_parts(store, write, fault):
     with pytest.raises(ShapeError, match=fault), BaseWriter(store, 2, Cursor(1, 1)) as writer:  # noqa: PT012
         writer.begin_table("t", 2, 0)
         write(writer)
@@ -138,7 +138,7 @@ def test_a_large_block_is_read_twice_and_counted_once(store, monkeypatch):
     assert len(reports) >= size / 100
 
 
-def test_small_files_under_another_name_are_problems(store):
+def test_misnamed_metadata_files_fail_verification(store):
     fill(store)
     offsets, missing = retired_name(1), retired_name(3)
     write_retired(store, retired_name(2), {"p": 1})
@@ -175,7 +175,7 @@ def test_verification_counts_the_bytes_of_checkpoints_and_leases(store):
     )
 
 
-def test_checkpoints_that_are_pruned_while_they_are_chosen_are_skipped(store, monkeypatch):
+def test_checkpoints_pruned_during_selection_are_skipped(store, monkeypatch):
     fill(store)
     catalog = CheckpointCatalog(store)
     survey, newest = catalog.survey, [manifest_name(Cursor(epoch, 1)) for epoch in (5, 4)]
@@ -209,9 +209,7 @@ def test_the_definition_and_traffic_shares_read_back_exactly(store):
             read_serving_record(store)
 
 
-def test_a_process_that_is_overtaken_as_it_takes_the_lease_names_the_winner(
-    store, clock, monkeypatch
-):
+def test_process_that_loses_the_lease_race_reports_the_winner(store, clock, monkeypatch):
     create = store.create
 
     def overtaken(name, data):
@@ -251,7 +249,7 @@ def test_files_of_different_models_never_form_one_checkpoint(store, monkeypatch,
 
 
 @pytest.mark.parametrize("epoch", [4, 6])
-def test_a_file_under_an_earlier_or_a_later_name_is_rejected(store, epoch):
+def test_file_named_for_an_earlier_or_later_cursor_is_rejected(store, epoch):
     at, other, made = Cursor(5, 1), Cursor(epoch, 1), make_manifest(5)
     write_base(store, make_block(5, ROWS, base=True))
     write_block(store, make_block(5, ROWS))
@@ -267,7 +265,7 @@ def test_a_file_under_an_earlier_or_a_later_name_is_rejected(store, epoch):
         ChainReader(store, chain(2, epoch - 1, [9])).header()
 
 
-def test_the_formats_of_names_and_small_files_never_change():
+def test_file_name_and_metadata_formats_are_stable():
     at = Cursor(42, 2)
     assert [
         block_name(3, at),
@@ -287,7 +285,7 @@ def test_the_formats_of_names_and_small_files_never_change():
     assert [base_format.padded(size) for size in (0, 1, 64, 65)] == [0, 64, 64, 128]
 
 
-def test_each_small_file_is_written_with_the_number_of_its_kind(store):
+def test_each_metadata_file_is_written_with_its_kind_code(store):
     fill(store)
     write_definition(store, Definition("", ""))
     write_serving_record(store, ServingRecord())
@@ -312,9 +310,7 @@ def test_a_record_must_declare_the_size_of_its_payload(declared):
         open_record(FileKind.LEASE, bytes(content) + xxhash.xxh3_128_digest(content), "file")
 
 
-def test_a_manifest_that_is_pruned_between_its_listing_and_its_reading_is_skipped(
-    store, monkeypatch
-):
+def test_manifest_pruned_between_listing_and_reading_is_skipped(store, monkeypatch):
     fill(store)
     read = store.read
 
@@ -328,7 +324,7 @@ def test_a_manifest_that_is_pruned_between_its_listing_and_its_reading_is_skippe
 
 
 @pytest.mark.parametrize("sections", [1, 2, 3])
-def test_the_next_section_is_requested_before_one_is_used(store, monkeypatch, sections):
+def test_next_section_is_prefetched(store, monkeypatch, sections):
     tables = dict.fromkeys("abc"[:sections], ROWS["users"])
     write_base(store, block := make_block(1, tables, base=True))
     submit, requested = ThreadPoolExecutor.submit, []
@@ -379,7 +375,7 @@ def test_a_footer_must_fit_between_the_prelude_and_the_trailer(file_bytes, lengt
 
 
 @pytest.mark.parametrize("checksum", [bytes(16), b"\xff" * 16])
-def test_a_lower_and_a_higher_checksum_are_both_wrong(store, checksum):
+def test_checksum_mismatch_is_detected_in_both_directions(store, checksum):
     with pytest.raises(CorruptFileError, match="does not match its checksum"):
         base_format.decode_footer(
             "file", b"\x90", base_format._TRAILER.pack(checksum, 1, b"TLBS.end"), 1
@@ -395,7 +391,7 @@ def test_a_lower_and_a_higher_checksum_are_both_wrong(store, checksum):
         reader.read_section("users", section, np.empty(section.size_bytes, np.uint8))
 
 
-def test_a_truncated_file_is_reported_with_the_place_where_it_ends(store):
+def test_truncated_file_is_reported_with_its_end_offset(store):
     store.write("file", [bytes(10)])
     ranges = FileRanges(store, "file")
     for read in (lambda: ranges.read(7, 4), lambda: ranges.read_into(7, np.empty(4, np.uint8))):
@@ -416,9 +412,7 @@ def test_a_truncated_file_is_reported_with_the_place_where_it_ends(store):
             open_record(FileKind.LEASE, data, "file")
 
 
-def test_a_base_snapshot_whose_first_write_fails_reports_that_error_and_leaves_no_file(
-    store, monkeypatch
-):
+def test_failed_first_write_of_a_base_snapshot_is_reported_and_leaves_no_file(store, monkeypatch):
     monkeypatch.setattr(BaseWriter, "_write", Mock(side_effect=StoreUnavailableError("full")))
     with pytest.raises(StoreUnavailableError, match="full"), BaseWriter(store, 2, Cursor(1, 1)):
         pytest.fail("the error was lost")
@@ -442,7 +436,7 @@ def test_a_table_must_keep_its_shape_within_a_checkpoint(store, shape):
     ("base", "blocks", "after"),
     [(None, [2], "nothing"), (None, [1, 3], "epoch 1"), (3, [5], "epoch 3")],
 )
-def test_verification_and_reading_agree_on_a_block_that_does_not_follow(store, base, blocks, after):
+def test_verification_and_reading_agree_on_a_non_consecutive_block(store, base, blocks, after):
     fill(store)
     made = make_manifest(6, [chain(0, base, blocks)])
     store.write(manifest_name(made.at), [encode_manifest(made)])
@@ -454,7 +448,7 @@ def test_verification_and_reading_agree_on_a_block_that_does_not_follow(store, b
         ChainReader(store, made.shards[0]).header()
 
 
-def test_one_checkpoint_with_missing_files_is_verified_as_far_as_they_exist(store):
+def test_checkpoint_with_missing_files_has_its_remaining_files_verified(store):
     fill(store)
     missing = [base_name(0, Cursor(3, 1)), block_name(1, Cursor(4, 1))]
     store.delete(missing)
@@ -466,7 +460,7 @@ def test_one_checkpoint_with_missing_files_is_verified_as_far_as_they_exist(stor
     assert (found.newest_intact, found.orphans, found.strangers) == (None, (), ())
 
 
-def test_a_snapshot_is_deleted_only_outside_a_dry_run_and_last_good_marks_a_hold(store):
+def test_dry_run_keeps_snapshots_and_last_good_marks_a_hold(store):
     fill(store)
     create_snapshot(CheckpointCatalog(store), "unrelated", Cursor(3, 1), now_us=0)
     assert not is_held(store)
@@ -510,7 +504,7 @@ def test_files_that_only_resemble_those_of_a_store_are_not_counted(store):
     assert (verify(store).problems, verify(store).strangers) == ((), tuple(sorted(strays)))
 
 
-def test_a_hold_reads_back_exactly(store):
+def test_hold_record_round_trips(store):
     held = HeldModels(5, True, ("a", "b"), Cursor(2, 1), {"other": Cursor(4, 3)})
     write_serving_record(
         store, record := ServingRecord(0, "", {}, (ModelSource("other", "text"),), held)

@@ -52,7 +52,7 @@ def spread(values: F32, parts: Parts) -> F32:
 
 @pytest.mark.parametrize("optimizer", sorted(OPTIMIZERS))
 @given(parts=st.permutations([*PARTS, ("new", 2)]), is_wider=st.booleans())
-def test_learning_goes_on_as_if_parts_had_always_been_there(
+def test_training_continues_unchanged_after_dense_parts_are_rearranged(
     optimizer: str, parts: list[tuple[str, int]], is_wider: bool
 ) -> None:
     wanted = tuple(part for part in parts if is_wider or part[0] != "new")
@@ -75,7 +75,7 @@ def test_learning_goes_on_as_if_parts_had_always_been_there(
     np.testing.assert_array_equal(fitted.values()["w"], spread(stored.values()["w"], wanted))
 
 
-def test_a_part_that_is_reset_begins_as_in_a_new_model() -> None:
+def test_reset_part_is_initialized_as_in_a_new_model() -> None:
     spec = spec_of(PARTS, "adam")
     shard = ShardSpec("m", (), (spec,), seed=3)
     learned = DenseStore([spec], seed=3)

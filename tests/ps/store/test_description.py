@@ -52,7 +52,7 @@ def users(**changes: Any) -> ShardSpec:
     return spec((dataclasses.replace(USERS, **changes), ITEMS))
 
 
-def test_shards_are_described_together() -> None:
+def test_description_combines_all_shard_specs() -> None:
     first, other = spec(dense=(WEIGHTS,)), spec(dense=(BIAS,), shard=1)
     assert describe([first, other]) == STORED
     assert STORED.tables["users"].slots == {
@@ -79,7 +79,7 @@ def test_shards_are_described_together() -> None:
         users(rule=AdaGrad(learning_rate=0.5), capacity_rows=10, on_full="evict"),
     ],
 )
-def test_allowed_changes_are_no_differences(job: ShardSpec) -> None:
+def test_allowed_changes_are_not_reported_as_differences(job: ShardSpec) -> None:
     assert differences_to(job) == []
 
 
@@ -118,11 +118,11 @@ def test_allowed_changes_are_no_differences(job: ShardSpec) -> None:
         ),
     ],
 )
-def test_every_difference_is_a_sentence(job: ShardSpec, sentences: list[str]) -> None:
+def test_each_difference_is_described_in_a_sentence(job: ShardSpec, sentences: list[str]) -> None:
     assert differences_to(job) == sentences
 
 
-def test_what_is_reset_may_differ() -> None:
+def test_reset_parts_may_differ() -> None:
     job = spec((dataclasses.replace(USERS, width=3),), (BIAS,))
     assert len(differences_to(job)) == 3
     assert differences_to(job, "users", "items") == [

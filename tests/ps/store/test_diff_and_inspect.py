@@ -119,7 +119,7 @@ def weights(raw: bytes) -> F32:
     return np.frombuffer(raw, dtype=np.float32)
 
 
-def test_a_checkpoint_equals_itself_compacted() -> None:
+def test_compacted_checkpoint_has_no_diff_from_the_original() -> None:
     _, location = folder()
     job = Job(location, 3)
     job.learn(9)
@@ -131,7 +131,7 @@ def test_a_checkpoint_equals_itself_compacted() -> None:
     assert not found.positions
 
 
-def test_nan_and_other_shapes_count_as_changes() -> None:
+def test_nan_and_shape_changes_count_as_differences() -> None:
     _, location = folder()
     rng = np.random.default_rng(1)
     job = Job(location, 1)
@@ -189,7 +189,7 @@ def test_an_inspected_fid_equals_the_shards_row(with_base: bool) -> None:
     assert {1, 2} & set(counts)
 
 
-def test_inspection_of_a_fid_honours_the_table() -> None:
+def test_fid_inspection_respects_the_table_argument() -> None:
     _, location = folder()
     job = Job(location, 1)
     job.learn(5)
@@ -317,7 +317,7 @@ def holding():
         (None, (0, 0, 1, 0, 0.0, None)),
     ],
 )
-def test_any_change_of_a_row_counts_but_only_weights_have_a_distance(holding, rows, expected):
+def test_any_row_change_is_counted_but_distance_uses_only_weights(holding, rows, expected):
     before, after = (
         holding({"t": {1: ([1, 2], [3], 4)}}),
         holding({} if rows is None else {"t": rows}),

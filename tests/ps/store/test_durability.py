@@ -73,7 +73,7 @@ def test_creation_is_exclusive_and_durable_without_hard_links(
     assert (store.read("file"), os.listdir(tmp_path)) == (b"first", ["file"])  # noqa: PTH208
 
 
-def test_another_failure_of_a_link_is_an_error_with_advice(tmp_path, monkeypatch):
+def test_other_hard_link_failures_raise_an_error_with_advice(tmp_path, monkeypatch):
     fail(monkeypatch, "link", errno.EIO)
     with pytest.raises(StoreUnavailableError, match=r"could not be written: .*; check the disk"):
         open_location(str(tmp_path)).create("file", b"data")
@@ -124,14 +124,14 @@ def test_a_temporary_name_of_another_machine_is_skipped(tmp_path):
     assert (store.read("file"), store.list_unfinished()) == (b"ours", [FileInfo(other.name, 6)])
 
 
-def test_only_temporary_files_that_nobody_here_writes_are_left_behind():
+def test_only_temporary_files_without_a_local_writer_count_as_leftovers():
     name = temporary_name("file")
     assert not any(map(is_left_behind, (name, "1-2", "file.tmp-x-2", "file.tmp-1-x")))
     forget(name)
     assert is_left_behind(name)
 
 
-def test_a_file_that_is_deleted_during_a_listing_hides_no_other(tmp_path, monkeypatch):
+def test_file_deleted_during_a_listing_does_not_hide_other_files(tmp_path, monkeypatch):
     store, scandir = open_location(str(tmp_path)), os.scandir
     for name in "abc":
         store.write(name, [b""])

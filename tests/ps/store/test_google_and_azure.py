@@ -132,7 +132,7 @@ def served() -> Iterator[tuple[int, list[str]]]:
 @pytest.mark.parametrize(
     ("client", "scheme", "condition"), [("gcsfs", "gs", "0"), ("adlfs", "az", "*")]
 )
-def test_a_file_is_created_on_the_condition_that_there_is_none(
+def test_create_uses_an_if_not_exists_precondition(
     monkeypatch: pytest.MonkeyPatch, client: str, scheme: str, condition: str
 ) -> None:
     # Read when the client is imported: else it asks for the kind of bucket by gRPC, which this server does not speak.

@@ -41,7 +41,7 @@ def test_a_clock_jump_does_not_expire_the_history():
     assert left[-1] == 99 * DAY + 29
 
 
-def test_explicit_limits_hold():
+def test_explicit_retention_limits_are_enforced():
     assert max(map(len, ages(range(300), KeepSection(checkpoints=17)))) == 17
     assert max(map(len, ages(range(300), replace(KEEP, bytes=19)))) == 19
     assert 17 < max(map(max, ages(range(300), replace(KEEP, age_s=3_600)))) <= 60

@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 pytestmark = pytest.mark.system
 
 
-def test_the_first_writer_makes_it_a_store(location: Location, clock: ManualClock) -> None:
+def test_first_writer_creates_the_store_identity(location: Location, clock: ManualClock) -> None:
     assert read_identity(location) is None
     take(location, clock).release()
     identity = read_identity(location)
@@ -32,7 +32,9 @@ def test_the_first_writer_makes_it_a_store(location: Location, clock: ManualCloc
     assert read_identity(location) is not None
 
 
-def test_a_store_of_another_layout_is_left_alone(location: Location, clock: ManualClock) -> None:
+def test_store_with_a_different_layout_is_not_modified(
+    location: Location, clock: ManualClock
+) -> None:
     location.write(IDENTITY, [seal_record(FileKind.IDENTITY, [2, 0])])
     with pytest.raises(ForeignFileError, match="version 2"):
         take(location, clock)

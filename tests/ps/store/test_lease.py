@@ -27,7 +27,7 @@ if TYPE_CHECKING:
 pytestmark = pytest.mark.system
 
 
-def test_fencing_tokens_rise_from_one(location: Location, clock: ManualClock) -> None:
+def test_fencing_tokens_increase_from_one(location: Location, clock: ManualClock) -> None:
     for expected in (1, 2, 3):
         with take(location, clock) as lease:
             assert lease.fencing_token == expected
@@ -36,7 +36,9 @@ def test_fencing_tokens_rise_from_one(location: Location, clock: ManualClock) ->
     assert take(location, clock, above=41).fencing_token == 42
 
 
-def test_a_second_writer_is_rejected_by_name(location: Location, clock: ManualClock) -> None:
+def test_second_writer_is_rejected_with_the_holders_name(
+    location: Location, clock: ManualClock
+) -> None:
     take(location, clock, elsewhere("trilith train ctr.yaml", pid=4711, admin="far:7000"))
     with pytest.raises(StoreInUseError) as rejected:
         take(location, clock)
@@ -73,7 +75,7 @@ def test_a_released_lease_is_free_at_once(location: Location, clock: ManualClock
     assert take(location, clock).fencing_token == 2
 
 
-def test_a_takeover_fences_a_living_writer(location: Location, clock: ManualClock) -> None:
+def test_takeover_fences_a_live_writer(location: Location, clock: ManualClock) -> None:
     first = take(location, clock)
     second = take(location, clock, elsewhere(), takeover=True)
     second.check()
@@ -86,7 +88,7 @@ def test_a_takeover_fences_a_living_writer(location: Location, clock: ManualCloc
 
 
 @pytest.mark.parametrize("is_replaced_after_asking", [False, True])
-def test_a_process_that_was_replaced_as_it_started_leaves_the_lease_to_its_successor(
+def test_process_replaced_during_startup_leaves_the_lease_to_its_successor(
     location: Location, clock: ManualClock, *, is_replaced_after_asking: bool
 ) -> None:
     take(location, clock, elsewhere("job"))
@@ -111,7 +113,7 @@ def test_a_process_that_was_replaced_as_it_started_leaves_the_lease_to_its_succe
         lease.check()
 
 
-def test_the_lock_shows_that_a_process_in_another_container_is_gone(
+def test_file_lock_detects_a_dead_process_in_another_container(
     tmp_path: Path, clock: ManualClock
 ) -> None:
     location = open_location(str(tmp_path))
@@ -124,7 +126,7 @@ def test_the_lock_shows_that_a_process_in_another_container_is_gone(
     assert take(location, clock).fencing_token == 2
 
 
-def test_a_lease_of_another_kernel_is_in_force_whatever_the_lock_says(
+def test_lease_from_another_os_kernel_is_valid_regardless_of_the_file_lock(
     tmp_path: Path, clock: ManualClock
 ) -> None:
     location = open_location(str(tmp_path))
@@ -147,7 +149,7 @@ def small_disk(tmp_path: Path) -> Iterator[Path]:
     subprocess.run(["umount", "-l", str(folder)], check=True)
 
 
-def test_a_full_disk_does_not_hand_the_store_over(small_disk: Path) -> None:
+def test_full_disk_does_not_cause_a_lease_takeover(small_disk: Path) -> None:
     location = open_location(str(small_disk / "store"))
     clock = ManualClock(SystemClock().now_us())
     first = take(location, clock)
@@ -179,7 +181,7 @@ def test_after_a_takeover_the_lock_is_taken_as_soon_as_it_is_free(
     assert read_leases(location)[-1].locked
 
 
-def test_a_damaged_lease_is_not_in_force_but_its_token_counts(
+def test_corrupt_lease_is_invalid_but_its_token_is_not_reused(
     location: Location, clock: ManualClock
 ) -> None:
     first = take(location, clock, elsewhere())
@@ -227,7 +229,7 @@ def test_renewing_publishes_the_admin_service(location: Location, clock: ManualC
     assert in_force.holder.admin == "127.0.0.1:7000"
 
 
-def test_the_newest_lease_names_the_admin_service_under_every_token(tmp_path: Path) -> None:
+def test_newest_lease_has_the_admin_address_under_every_token(tmp_path: Path) -> None:
     location, clock = open_location(str(tmp_path)), SystemClock()
     lease = StoreLease(location, LeaseHolder.of_this_process("test"), clock)
     lease.renew("127.0.0.1:4711")

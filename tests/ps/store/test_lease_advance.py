@@ -17,7 +17,7 @@ def store(tmp_path):
 
 
 @pytest.mark.parametrize("is_written", [False, True])
-def test_a_store_error_does_not_cost_the_lease(store, monkeypatch, is_written):
+def test_store_error_does_not_lose_the_lease(store, monkeypatch, is_written):
     clock, create = ManualClock(), store.create
 
     def time_out(name, data):
@@ -36,7 +36,7 @@ def test_a_store_error_does_not_cost_the_lease(store, monkeypatch, is_written):
         assert lease.advance() == 2 + is_written
 
 
-def test_a_holder_cannot_advance_past_a_successor_that_has_come_and_gone(store, monkeypatch):
+def test_holder_cannot_advance_past_a_successor_that_already_exited(store, monkeypatch):
     clock, create = ManualClock(), store.create
 
     def be_overtaken(name, data):

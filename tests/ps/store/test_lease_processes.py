@@ -44,9 +44,7 @@ def holder_of(process: subprocess.Popen[bytes]) -> LeaseHolder:
     return dataclasses.replace(own, pid=process.pid, started=start_ticks(process.pid) or 0)
 
 
-def test_a_dead_process_of_this_machine_is_seen_at_once(
-    location: Location, clock: ManualClock
-) -> None:
+def test_dead_local_process_is_detected_immediately(location: Location, clock: ManualClock) -> None:
     with subprocess.Popen([sys.executable, "-c", "input()"], stdin=subprocess.PIPE) as process:
         take(location, clock, holder_of(process))
         assert read_leases(location)[0].holder.is_running()
@@ -56,7 +54,9 @@ def test_a_dead_process_of_this_machine_is_seen_at_once(
     assert take(location, clock).fencing_token == 2
 
 
-def test_a_reused_process_number_is_another_process(location: Location, clock: ManualClock) -> None:
+def test_reused_pid_is_treated_as_a_different_process(
+    location: Location, clock: ManualClock
+) -> None:
     own = LeaseHolder.of_this_process("job a")
     take(location, clock, dataclasses.replace(own, started=own.started - 1))
     assert take(location, clock).fencing_token == 2
@@ -72,7 +72,9 @@ def test_a_zombie_process_is_dead() -> None:
         assert child.is_running() is False
 
 
-def test_one_of_racing_threads_gets_the_lease(location: Location, clock: ManualClock) -> None:
+def test_exactly_one_racing_thread_acquires_the_lease(
+    location: Location, clock: ManualClock
+) -> None:
     ready = threading.Barrier(8)
     won: list[int] = []
     rejected: list[str] = []
@@ -94,7 +96,7 @@ def test_one_of_racing_threads_gets_the_lease(location: Location, clock: ManualC
 
 
 @pytest.mark.parametrize("store", ["folder", "s3"])
-def test_one_of_racing_processes_gets_the_lease_and_its_death_frees_it(
+def test_one_racing_process_acquires_the_lease_and_its_death_releases_it(
     store: str, tmp_path: Path, request: pytest.FixtureRequest
 ) -> None:
     url = str(tmp_path)
@@ -161,7 +163,7 @@ def years_later() -> ManualClock:
     return ManualClock(SystemClock().now_us() + 10 * 365 * 86_400 * 1_000_000)
 
 
-def test_a_stopped_process_keeps_its_store_until_it_is_dead(tmp_path: Path) -> None:
+def test_suspended_process_keeps_its_lease_until_it_dies(tmp_path: Path) -> None:
     location, clock = open_location(str(tmp_path)), years_later()
     with holding(location.url) as process:
         os.kill(process.pid, signal.SIGSTOP)
@@ -174,7 +176,7 @@ def test_a_stopped_process_keeps_its_store_until_it_is_dead(tmp_path: Path) -> N
         assert take(location, clock).fencing_token == 2
 
 
-def test_a_stopped_process_in_another_container_keeps_its_store(tmp_path: Path) -> None:
+def test_suspended_process_in_another_container_keeps_its_lease(tmp_path: Path) -> None:
     location, clock = open_location(str(tmp_path)), years_later()
     with holding(location.url) as process:
         os.kill(process.pid, signal.SIGSTOP)

@@ -70,7 +70,7 @@ def kept_ages(ages_s, keep, **options):
     return [age_s for age_s, saved in zip(ages_s, manifests, strict=True) if saved.at not in gone]
 
 
-def test_clocks_may_differ_by_a_minute():
+def test_one_minute_of_clock_skew_is_tolerated():
     assert [*ages_by_stamps(stamped(160, 130), 100 * SECOND_US).values()] == [-60, -30]
     assert ages_by_stamps(stamped(160.000001), 100 * SECOND_US) is None
     assert ages_by_stamps(stamped(10, 70), 100 * SECOND_US) is not None
@@ -95,12 +95,12 @@ def test_checkpoints_may_fill_the_size_limit_exactly(most_bytes, kept):
     assert len(kept_ages([0, 1, 2, 3], KeepSection(bytes=most_bytes))) == kept
 
 
-def test_a_snapshot_or_an_expired_checkpoint_does_not_end_the_search_for_others_to_keep():
+def test_retention_scan_continues_past_snapshots_and_expired_checkpoints():
     assert kept_ages([0, 1, 2, 3], KeepSection(3), pinned=[Cursor(3, 1)]) == [0, 1, 2]
     assert kept_ages([0, 50, 5, 10, 11], KeepSection(age_s=10.0)) == [0, 5, 10]
 
 
-def test_only_kept_checkpoints_of_uncertain_age_are_doubtful():
+def test_only_retained_checkpoints_are_flagged_for_uncertain_age():
     manifests, keep = (
         stamped(2_000, 1_100.5, 1_100, 1_090, 1_089, 500, 400),
         KeepSection(6, age_s=10.0),
@@ -152,7 +152,7 @@ def test_the_eight_newest_lease_records_are_kept():
         ([1, -1, 9], 99, [1, 1, 1]),
     ],
 )
-def test_a_run_of_blocks_fits_its_memory_and_grows_a_merged_block_by_half(blocks, most_bytes, runs):
+def test_merge_run_fits_in_memory_and_grows_a_merged_block_by_half(blocks, most_bytes, runs):
     """Negative sizes are those of merged blocks."""
     cursors = [Cursor(epoch, 1) for epoch in range(len(blocks))]
     cursors = [merged_at(at) if size < 0 else at for at, size in zip(cursors, blocks, strict=True)]
@@ -191,7 +191,7 @@ def test_a_checkpoint_is_read_in_as_few_windows_as_fit(size, memory, windows):
     assert len(list(bucket_windows(size, memory))) == windows
 
 
-def test_there_are_1_to_1024_shards_whose_buckets_do_not_overlap():
+def test_shard_count_is_1_to_1024_and_bucket_ranges_do_not_overlap():
     assert (len(bucket_ranges(1)), len(bucket_ranges(1_024))) == (1, 1_024)
     for shards in (0, 1_025):
         with pytest.raises(SpecError, match="use 1 to 1,024 shards"):
@@ -227,7 +227,7 @@ def test_a_manifest_does_not_grow_with_consecutive_blocks():
     assert len(encode_manifest(short)) == len(encode_manifest(long))
 
 
-def test_a_checkpoint_holds_a_model_only_if_all_shards_have_files_and_something_was_trained():
+def test_checkpoint_has_a_model_only_if_trained_and_all_shards_have_files():
     empty = replace(make_manifest(1), positions={"p": 0}, rows={"default": 0})
     assert (empty.holds_all_shards, empty.holds_model) == (True, False)
     assert replace(empty, positions={"p": 1}).holds_model
@@ -236,7 +236,7 @@ def test_a_checkpoint_holds_a_model_only_if_all_shards_have_files_and_something_
     assert not make_manifest(1, []).holds_all_shards
 
 
-def test_a_snapshot_name_has_up_to_100_characters_even_for_a_long_job_name():
+def test_snapshot_name_fits_100_characters_even_with_a_long_job_name():
     assert [is_snapshot_name(name) for name in ("a" * 100, "a" * 101, "a.tmp-1")] == [
         True,
         False,
@@ -257,7 +257,7 @@ def test_progress_is_reported_every_two_seconds():
     assert lines == ["loading: 40%", "loading: 80%", "loading: 100%", "loading: 100%"]
 
 
-def test_a_lease_is_rewritten_after_a_fifteenth_of_its_time_and_expires_on_time(tmp_path, clock):
+def test_lease_is_renewed_after_a_fifteenth_of_its_ttl_and_expires_on_time(tmp_path, clock):
     store, holder = open_location(str(tmp_path)), elsewhere()
     assert current_holder(store, clock.now_us()) is None
     with take(store, clock, holder) as lease:
@@ -286,7 +286,9 @@ def test_a_lease_is_rewritten_after_a_fifteenth_of_its_time_and_expires_on_time(
         ("container", False, "held", True, False),
     ],
 )
-def test_the_lock_decides_only_if_the_holder_took_it(where, locked, lock, in_time, expired):
+def test_file_lock_is_trusted_only_if_the_lease_holder_acquired_it(
+    where, locked, lock, in_time, expired
+):
     holder = LeaseHolder.of_this_process("job")
     changes = {
         "here": {},
@@ -301,7 +303,7 @@ def test_the_lock_decides_only_if_the_holder_took_it(where, locked, lock, in_tim
 
 
 @pytest.mark.parametrize("lost", [15, 16])
-def test_a_lease_is_attempted_16_times(tmp_path, clock, monkeypatch, lost):
+def test_lease_acquisition_is_attempted_16_times(tmp_path, clock, monkeypatch, lost):
     store = open_location(str(tmp_path))
     create, races = store.create, iter(range(lost))
     monkeypatch.setattr(
@@ -365,7 +367,7 @@ def test_urls_and_job_files_may_hold_secrets_and_are_never_shown():
         assert "secret" not in repr(holder)
 
 
-def test_only_unreferenced_files_that_the_running_job_cannot_commit_are_deleted():
+def test_only_unreferenced_files_that_cannot_be_committed_are_deleted():
     newest = make_manifest(5, [chain(0, 4, [5], generation=2)], generation=2)
     needed, doomed = (
         [Cursor(5, 2), Cursor(6, 2), Cursor(7, 3)],
@@ -398,7 +400,7 @@ def test_missing_files_take_no_space_and_shared_files_count_once():
 
 
 @pytest.mark.parametrize(("newer_s", "is_kept"), [(20, False), (21, True)])
-def test_thinning_omits_a_checkpoint_within_a_quarter_of_its_age_of_a_cheaper_one(newer_s, is_kept):
+def test_thinning_drops_a_checkpoint_within_a_quarter_age_of_a_cheaper_one(newer_s, is_kept):
     order = [
         make_manifest(
             epoch, [chain(0, 1, range(2, epoch + 1))], created_us=(1_000 + second) * SECOND_US
@@ -410,7 +412,7 @@ def test_thinning_omits_a_checkpoint_within_a_quarter_of_its_age_of_a_cheaper_on
     )
 
 
-def test_a_holder_is_on_this_machine_only_if_its_boot_is_known_and_the_same():
+def test_holder_is_local_only_if_its_boot_id_is_known_and_matches():
     own = LeaseHolder.of_this_process("job")
     assert (own.is_replaced, LeaseHolder.of_this_process("job", is_replaced=True).is_replaced) == (
         False,

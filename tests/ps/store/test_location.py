@@ -31,25 +31,25 @@ def names(location: Location, folder: str = "") -> list[str]:
     return [info.name for info in location.list(folder)]
 
 
-def test_what_was_written_is_read(location: Location) -> None:
+def test_written_file_reads_back(location: Location) -> None:
     location.write("blocks/shard-0001/a.block", [b"abc", memoryview(b"de"), b"", b"f"])
     assert location.read("blocks/shard-0001/a.block") == b"abcdef"
     assert location.size("blocks/shard-0001/a.block") == 6
 
 
-def test_writing_again_replaces(location: Location) -> None:
+def test_second_write_replaces_the_file(location: Location) -> None:
     location.write("a", [b"first and longer"])
     location.write("a", [b"second"])
     assert location.read("a") == b"second"
 
 
-def test_arrays_are_parts(location: Location) -> None:
+def test_write_accepts_array_buffers_as_parts(location: Location) -> None:
     array = np.arange(12, dtype=np.float32).reshape(3, 4)
     location.write("a", [array.data, np.empty((0, 4), dtype=np.float32).data])
     assert location.read("a") == array.tobytes()
 
 
-def test_an_empty_file_is_a_file(location: Location) -> None:
+def test_empty_file_can_be_written_and_read(location: Location) -> None:
     location.write("a", [])
     assert location.read("a") == b""
     assert names(location) == ["a"]
@@ -59,14 +59,14 @@ def test_an_empty_file_is_a_file(location: Location) -> None:
     ("offset", "size", "expected"),
     [(0, 3, b"012"), (4, 3, b"456"), (8, 5, b"89"), (10, 1, b""), (50, 1, b""), (3, 0, b"")],
 )
-def test_a_range_ends_where_the_file_does(
+def test_range_read_stops_at_the_end_of_the_file(
     location: Location, offset: int, size: int, expected: bytes
 ) -> None:
     location.write("a", [b"0123456789"])
     assert location.read_range("a", offset, size) == expected
 
 
-def test_a_missing_file_is_named(location: Location) -> None:
+def test_missing_file_is_reported_by_name(location: Location) -> None:
     for _attempt in range(2):
         with pytest.raises(FileMissingError, match="commits/none is missing"):
             location.read("commits/none")
@@ -105,7 +105,7 @@ def test_another_location_sees_a_new_file_at_once(url: str) -> None:
         other.size("claims/a")
 
 
-def test_deleting_a_missing_file_is_no_error(location: Location) -> None:
+def test_deleting_a_missing_file_succeeds(location: Location) -> None:
     location.delete(["a/none", "none"])
     for name in ("a/x", "a/y", "b"):
         location.write(name, [b"x"])
@@ -113,7 +113,7 @@ def test_deleting_a_missing_file_is_no_error(location: Location) -> None:
     assert names(location) == ["a/y"]
 
 
-def test_a_file_is_created_once(location: Location) -> None:
+def test_create_is_exclusive(location: Location) -> None:
     assert location.create("claims/a", b"first")
     assert not location.create("claims/a", b"second")
     assert location.read("claims/a") == b"first"
@@ -147,7 +147,7 @@ def breaking_off(parts: list[bytes], error: BaseException) -> Iterator[bytes]:
 
 
 @pytest.mark.parametrize("error", [OwnError, KeyboardInterrupt, FileNotFoundError, OSError])
-def test_an_exception_leaves_the_file_as_it_was(
+def test_failed_write_leaves_the_file_unchanged(
     location: Location, error: type[BaseException]
 ) -> None:
     location.write("a/old", [b"old"])
@@ -159,7 +159,7 @@ def test_an_exception_leaves_the_file_as_it_was(
     assert location.list_unfinished() == []
 
 
-def test_a_file_is_not_there_before_it_is_whole(location: Location) -> None:
+def test_file_is_not_visible_until_completely_written(location: Location) -> None:
     with location.writer("a/new") as out:
         out.write(b"half")
         assert names(location) == []
@@ -187,7 +187,7 @@ def test_a_file_is_not_there_before_it_is_whole(location: Location) -> None:
         "\u00e9",
     ],
 )
-def test_a_name_that_could_lead_out_is_rejected(location: Location, name: str) -> None:
+def test_path_traversal_in_a_name_is_rejected(location: Location, name: str) -> None:
     for rejected in (
         lambda: location.read(name),
         lambda: location.read(name + "\0"),
@@ -224,18 +224,18 @@ def test_an_invalid_url_is_rejected(url: str) -> None:
         open_location(url)
 
 
-def test_file_urls_and_paths_are_one_folder(tmp_path: Path) -> None:
+def test_file_url_and_path_refer_to_the_same_folder(tmp_path: Path) -> None:
     open_location(f"file://{tmp_path}/store/").write("a", [b"x"])
     assert open_location(str(tmp_path / "other" / ".." / "store")).read("a") == b"x"
     assert open_location(str(tmp_path / "store")).is_local
 
 
-def test_a_location_knows_when_it_is_in_another(url: str, location: Location) -> None:
+def test_is_within_detects_nested_locations(url: str, location: Location) -> None:
     for place, is_within in (("", True), ("/a/b", True), ("-copy", False)):
         assert open_location(url + place).is_within(location) is is_within
 
 
-def test_symbolic_links_lead_nowhere(tmp_path: Path) -> None:
+def test_symbolic_links_are_not_followed(tmp_path: Path) -> None:
     outside = tmp_path / "outside"
     outside.mkdir()
     (outside / "secret").write_bytes(b"secret")
@@ -271,7 +271,7 @@ def test_unfinished_files_of_a_dead_writer_are_listed_separately(tmp_path: Path)
     assert store.list_unfinished() == []
 
 
-def test_the_store_is_imported_without_what_it_does_not_need() -> None:
+def test_importing_the_store_loads_no_unneeded_modules() -> None:
     check = (
         "import sys; from trilith.ps.store.opening import open_location; open_location('/tmp').size; "
         "found = {'numba', 'ray', 'fsspec', 'numpy', 's3fs'} & set(sys.modules); sys.exit(str(found) if found else 0)"

@@ -40,7 +40,7 @@ def everything(root: Path) -> dict[str, bytes]:
     ],
 )
 @pytest.mark.parametrize("call", ["write", "fsync", "rename", "link"])
-def test_a_disk_that_fails_leaves_what_was_there(
+def test_disk_failure_preserves_existing_content(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, call: str, number: int, advice: str
 ) -> None:
     store = open_location(str(tmp_path))
@@ -69,9 +69,7 @@ def test_a_disk_that_fails_leaves_what_was_there(
     assert store.read("a/old") == b"new"
 
 
-def test_a_folder_that_may_not_be_written_says_so(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_unwritable_folder_is_reported(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     store = open_location(str(tmp_path))
 
     def reject(*_: Any, **__: Any) -> int:
@@ -84,7 +82,7 @@ def test_a_folder_that_may_not_be_written_says_so(
         store.read("a")
 
 
-def test_a_file_where_the_store_should_be_is_left_alone(tmp_path: Path) -> None:
+def test_regular_file_at_the_store_path_is_not_modified(tmp_path: Path) -> None:
     (tmp_path / "store").write_bytes(b"precious")
     store = open_location(str(tmp_path / "store"))
     with pytest.raises(StoreUnavailableError, match="replace it with a folder"):
@@ -103,7 +101,7 @@ def run(code: str, *arguments: str) -> subprocess.CompletedProcess[str]:
     )
 
 
-def test_a_file_that_may_not_grow_leaves_nothing(tmp_path: Path) -> None:
+def test_write_beyond_the_file_size_limit_leaves_no_file(tmp_path: Path) -> None:
     code = """
 import resource, sys
 from trilith.base.errors import StoreUnavailableError
@@ -122,7 +120,7 @@ except StoreUnavailableError as error:
     assert {name: len(data) for name, data in everything(tmp_path).items()} == {"small": 100_000}
 
 
-def test_a_writer_killed_in_the_middle_leaves_the_file_as_it_was(tmp_path: Path) -> None:
+def test_writer_killed_mid_write_leaves_the_file_unchanged(tmp_path: Path) -> None:
     code = """
 import os, signal, sys
 from trilith.ps.store.opening import open_location
@@ -237,7 +235,7 @@ class UnreachableFileSystem(MemoryFileSystem):  # type: ignore[misc]
     ],
     ids=lambda error: type(error).__name__,
 )
-def test_a_store_that_cannot_be_opened_says_what_to_do(
+def test_failure_to_open_a_store_is_reported_with_advice(
     monkeypatch: pytest.MonkeyPatch, error: Exception
 ) -> None:
     fsspec.register_implementation("unreachable", UnreachableFileSystem, clobber=True)
@@ -251,7 +249,7 @@ def test_a_store_that_cannot_be_opened_says_what_to_do(
     assert "check the URL, the network connection" in message
 
 
-def test_opening_a_store_that_hangs_is_given_up() -> None:
+def test_opening_a_hung_store_times_out() -> None:
     fsspec.register_implementation("unreachable", UnreachableFileSystem, clobber=True)
     with pytest.raises(StoreUnavailableError, match=r"could not be opened within 0\.1 s; check"):
         open_location("unreachable://host/store", deadline_s=0.1)
@@ -278,7 +276,7 @@ def calls_of(store: Location) -> dict[str, Any]:
         RuntimeError("whatever a client raises"),
     ],
 )
-def test_a_stores_error_names_the_file(faulty: Location, call: str, error: Exception) -> None:
+def test_store_error_includes_the_file_name(faulty: Location, call: str, error: Exception) -> None:
     FaultyFileSystem.set_fault(call, error)
     with pytest.raises(StoreUnavailableError) as failed:
         calls_of(faulty)[call]()
@@ -291,7 +289,7 @@ def test_a_stores_error_names_the_file(faulty: Location, call: str, error: Excep
 
 
 @pytest.mark.parametrize("call", ["pipe_file", "find", "cat_file", "rm_file"])
-def test_a_store_that_hangs_is_given_up(
+def test_call_to_a_hung_store_times_out(
     faulty: Location, call: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     remote: Any = faulty
@@ -306,7 +304,7 @@ def test_a_store_that_hangs_is_given_up(
     assert [info.name for info in faulty.list()] == ["a/old"]
 
 
-def test_a_move_that_fails_leaves_nothing_beside(faulty: Location) -> None:
+def test_failed_rename_leaves_no_temporary_file(faulty: Location) -> None:
     if "s3" in faulty.url:
         pytest.skip("an object store moves nothing")
     FaultyFileSystem.set_fault("mv", OSError(errno.EIO, "no"))
@@ -315,7 +313,7 @@ def test_a_move_that_fails_leaves_nothing_beside(faulty: Location) -> None:
     assert [path.rpartition("/store/")[2] for path in FaultyFileSystem.store] == ["a/old"]
 
 
-def test_a_file_whose_answer_was_lost_counts_as_created(
+def test_create_succeeds_even_if_the_response_is_lost(
     faulty: Location, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     put = FaultyFileSystem.pipe_file
@@ -332,7 +330,7 @@ def test_a_file_whose_answer_was_lost_counts_as_created(
     assert faulty.read("claims/a") == b"mine"
 
 
-def test_large_files_that_break_off_leave_nothing(
+def test_interrupted_large_upload_leaves_no_file(
     faulty: Location, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     if "s3" in faulty.url:
@@ -347,7 +345,7 @@ def test_large_files_that_break_off_leave_nothing(
     assert left == ["a/large", "a/old"]
 
 
-def test_a_missing_bucket_is_named(s3_bucket: str) -> None:
+def test_missing_bucket_is_reported_by_name(s3_bucket: str) -> None:
     store = open_location("s3://no-such-bucket/store")
     for write in (lambda: store.write("a", [b"x"]), lambda: store.create("a", b"x")):
         with pytest.raises(

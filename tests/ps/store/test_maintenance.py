@@ -87,7 +87,7 @@ def bases(location: Location) -> list[str]:
     return [info.name for info in location.list(BASES)]
 
 
-def test_nobody_compacts_or_prunes_while_maintenance_is_held(saved: Saved) -> None:
+def test_no_compaction_or_pruning_runs_while_maintenance_is_paused(saved: Saved) -> None:
     saved.save(3)
     done: list[str] = []
 
@@ -121,7 +121,7 @@ def test_nobody_compacts_or_prunes_while_maintenance_is_held(saved: Saved) -> No
     assert len(bases(saved.location)) == 1
 
 
-def test_an_abandoned_compaction_leaves_nothing_and_runs_again_later(tmp_path, monkeypatch):
+def test_abandoned_compaction_leaves_no_files_and_is_retried(tmp_path, monkeypatch):
     began, resumed = threading.Event(), threading.Event()
 
     def slow(*arguments, **options):
@@ -146,7 +146,7 @@ def test_an_abandoned_compaction_leaves_nothing_and_runs_again_later(tmp_path, m
         saved.lease.release()
 
 
-def test_who_has_been_replaced_deletes_nothing(tmp_path: Path) -> None:
+def test_fenced_writer_deletes_nothing(tmp_path: Path) -> None:
     policy = MaintenancePolicy(keep=KeepSection(checkpoints=1), prune_checkpoints=1 << 30)
     saved = Saved(str(tmp_path), policy)
     saved.save(3)
@@ -171,7 +171,7 @@ def failing(policy: MaintenancePolicy, first_s: float) -> MaintenancePolicy:
     return replace(policy, compact_after=CompactSection(blocks=1), retry_first_s=first_s)
 
 
-def test_a_compaction_that_fails_is_not_tried_at_every_commit(
+def test_failed_compaction_is_not_retried_at_every_commit(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     tried: list[int] = []
@@ -193,7 +193,7 @@ def test_a_compaction_that_fails_is_not_tried_at_every_commit(
     assert not _compacting() - others
 
 
-def test_each_kind_of_failure_is_told_once_and_pruning_goes_on(
+def test_each_failure_kind_is_reported_once_and_pruning_continues(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     errors: list[Exception] = [
@@ -227,7 +227,7 @@ def test_each_kind_of_failure_is_told_once_and_pruning_goes_on(
     saved.maintenance.close(DEADLINE_S)
 
 
-def test_only_large_compactions_are_handed_to_the_fleet(saved: Saved) -> None:
+def test_only_large_compactions_are_delegated_to_the_fleet(saved: Saved) -> None:
     handed = []
 
     def run(location: Location, tasks: Any, _: object = None) -> list[Any]:
@@ -246,7 +246,7 @@ def test_only_large_compactions_are_handed_to_the_fleet(saved: Saved) -> None:
         assert saved.writer.chains[0].blocks == ()
 
 
-def test_the_wait_doubles_up_to_a_minute(saved: Saved) -> None:
+def test_retry_delay_doubles_up_to_a_minute(saved: Saved) -> None:
     maintenance = saved.maintenance
     delays = []
     for failures in range(1, 10):
@@ -255,7 +255,7 @@ def test_the_wait_doubles_up_to_a_minute(saved: Saved) -> None:
     assert delays == [1, 2, 4, 8, 16, 32, 60, 60, 60]
 
 
-def test_what_the_store_holds_is_known_from_the_start_and_after_pruning(tmp_path: Path) -> None:
+def test_store_usage_is_known_at_startup_and_after_pruning(tmp_path: Path) -> None:
     policy = replace(KEEP_ALL, keep=KeepSection(checkpoints=2))
     saved = Saved(str(tmp_path), policy)
     saved.save(6)

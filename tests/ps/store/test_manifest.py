@@ -37,12 +37,12 @@ def forged(payload: bytes, version: int = VERSION, kind: int = FileKind.MANIFEST
         [dataclasses.replace(chain(0, 4, [6], generation=2), positions={})],
     ],
 )
-def test_decoding_gives_back_what_was_encoded(chains: Any) -> None:
+def test_manifest_round_trips_through_encoding(chains: Any) -> None:
     whole = make_manifest(6, chains)
     assert decode_manifest(encode_manifest(whole), NAME) == whole
 
 
-def test_equal_manifests_have_equal_bytes_in_any_order_of_building() -> None:
+def test_encoding_is_independent_of_construction_order() -> None:
     whole = make_manifest(6)
     other = dataclasses.replace(
         whole,
@@ -69,7 +69,7 @@ def test_every_truncation_and_every_extension_is_detected() -> None:
             decode_manifest(damaged, NAME)
 
 
-def test_a_truncated_record_is_called_cut_short() -> None:
+def test_truncated_record_is_reported_as_truncated() -> None:
     data = seal_record(FileKind.LEASE, ["a" * 50])
     with pytest.raises(CorruptFileError, match=f"is truncated: it has 40 of {len(data)} bytes"):
         open_record(FileKind.LEASE, data[:40], "c")
@@ -86,7 +86,7 @@ def test_a_record_of_another_kind_is_detected() -> None:
         decode_manifest(seal_record(FileKind.LEASE, manifest_fields(make_manifest(6))), NAME)
 
 
-def test_manifests_of_version_1_know_no_features() -> None:
+def test_version_1_manifests_have_no_features() -> None:
     whole = make_manifest(6)
     fields: Any = manifest_fields(whole)
     seed, tables, dense, _ = fields[3]
@@ -100,7 +100,7 @@ def test_manifests_of_version_1_know_no_features() -> None:
     assert found == dataclasses.replace(whole, description=described)
 
 
-def test_another_version_is_foreign_only_if_undamaged() -> None:
+def test_unsupported_version_is_reported_only_if_the_file_is_intact() -> None:
     data = forged(b"whatever it holds then", version=3)
     with pytest.raises(ForeignFileError, match="version 3"):
         decode_manifest(data, NAME)
@@ -110,7 +110,7 @@ def test_another_version_is_foreign_only_if_undamaged() -> None:
 
 @given(noise=st.binary(max_size=200), whole=st.booleans())
 @settings(max_examples=300)
-def test_random_bytes_are_a_typed_error(noise: bytes, whole: bool) -> None:
+def test_random_bytes_raise_a_typed_error(noise: bytes, whole: bool) -> None:
     with pytest.raises(StoreError):
         decode_manifest(forged(noise) if whole else noise, NAME)
 
@@ -129,7 +129,7 @@ json_like = st.recursive(
 
 @given(at=st.integers(0, 13), found=json_like)
 @settings(max_examples=500)
-def test_forged_fields_with_a_valid_checksum_are_an_error_or_a_manifest(
+def test_forged_fields_with_a_valid_checksum_decode_or_raise_a_typed_error(
     at: int, found: Any
 ) -> None:
     fields: list[Any] = manifest_fields(make_manifest(6))
@@ -144,7 +144,7 @@ def test_forged_fields_with_a_valid_checksum_are_an_error_or_a_manifest(
 @pytest.mark.parametrize(
     "payload", [b"", b"\xc1", b"\x91" * 5000, b"\xdd\xff\xff\xff\xff", b"\x90"]
 )
-def test_absurd_payloads_are_corrupt(payload: bytes) -> None:
+def test_invalid_payloads_are_reported_as_corrupt(payload: bytes) -> None:
     with pytest.raises(CorruptFileError):
         decode_manifest(forged(payload), NAME)
 
@@ -159,12 +159,12 @@ def test_absurd_payloads_are_corrupt(payload: bytes) -> None:
         [chain(0, None, [1]), chain(0, None, [1])],
     ],
 )
-def test_invalid_chains_are_corrupt(chains: Any) -> None:
+def test_invalid_chains_are_reported_as_corrupt(chains: Any) -> None:
     with pytest.raises(CorruptFileError):
         decode_manifest(encode_manifest(make_manifest(6, chains)), NAME)
 
 
-def test_a_record_comes_back_as_lists() -> None:
+def test_record_round_trips_as_nested_lists() -> None:
     assert open_record(FileKind.LEASE, seal_record(FileKind.LEASE, [1, [b"x", None]]), "a") == [
         1,
         [b"x", None],

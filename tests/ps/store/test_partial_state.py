@@ -40,7 +40,7 @@ def digest_after(*blocks):
     return shard.digest()
 
 
-def test_six_examples_write_about_their_own_size():
+def test_block_for_six_examples_stays_small():
     first, second = map(encode_block, sealed(Shard(SPEC), 6, 6))
     assert len(first) > 180_000
     assert len(second) < 2_500
@@ -55,7 +55,7 @@ def test_any_merge_of_partial_states_restores_the_same_shard():
             assert digest_after(*blocks[:begin], merged, *blocks[end:]) == shard.digest()
 
 
-def test_a_snapshot_between_two_versions_is_updated_although_the_count_returns():
+def test_mid_epoch_snapshot_is_updated_even_if_the_state_reverts():
     sealed(shard := Shard(SPEC), 6)
     dense = shard._dense.words("stacking")
     before = dense.copy()
@@ -82,7 +82,7 @@ def test_readers_of_a_checkpoint_get_whole_states():
         ChainReader(location, chain).header()
 
 
-def test_changes_beyond_the_state_are_rejected():
+def test_changes_outside_the_state_bounds_are_rejected():
     first, second = sealed(Shard(SPEC), 6, 6)
     change = second.dense["stacking"]
     second = replace(second, dense={"stacking": replace(change, indexes=change.indexes + 10**6)})

@@ -45,7 +45,7 @@ def s3(monkeypatch, deadlines_s):
     return store, client
 
 
-def test_a_call_gets_a_minute_and_a_second_for_each_mib(s3, deadlines_s):
+def test_call_timeout_is_one_minute_plus_one_second_per_mib(s3, deadlines_s):
     store, client = s3
     client.info.return_value = {"type": "file", "size": 8 << 20}
     for size, expected in (((8 << 20) - 1, [60]), (8 << 20, [60, 60, 68])):
@@ -88,14 +88,14 @@ def test_checksums_are_added_only_once(s3):
 @pytest.mark.parametrize(
     ("url", "advice"), [("gs://bucket", "install gcsfs"), ("odd://host", "install that library")]
 )
-def test_a_missing_client_library_is_named(monkeypatch, deadlines_s, url, advice):
+def test_missing_client_library_is_reported_by_name(monkeypatch, deadlines_s, url, advice):
     monkeypatch.setattr("fsspec.core.url_to_fs", Mock(side_effect=ImportError("no module")))
     with pytest.raises(SpecError, match=advice):
         open_location(url)
     assert deadlines_s == [60]
 
 
-def test_only_a_range_beyond_the_end_is_requested_again_with_the_size(s3):
+def test_only_an_out_of_range_read_is_retried_with_the_file_size(s3):
     store, client = s3
     client.info.return_value = {"type": "file", "size": 10}
     for offset, data, ends in ((9, b"9", [13, 10]), (10, b"", [14]), (11, b"", [15])):
@@ -111,7 +111,7 @@ def test_only_a_range_beyond_the_end_is_requested_again_with_the_size(s3):
             store.size("folder")
 
 
-def test_a_listing_continues_over_pages_and_omits_unfinished_and_earlier_files(s3):
+def test_listing_is_paginated_and_omits_unfinished_and_earlier_files(s3):
     store, client = s3
 
     def page(*names, **more):
@@ -157,7 +157,7 @@ def test_a_full_listing_has_only_the_files_of_the_store(s3):
         (PermissionError(), "cannot list any files"),
     ],
 )
-def test_an_empty_store_is_explained(s3, tmp_path, exists, why):
+def test_why_empty_explains_an_empty_store(s3, tmp_path, exists, why):
     store, client = s3
     client.exists.side_effect = [exists]
     assert why in store.why_empty()
@@ -170,7 +170,7 @@ def test_an_empty_store_is_explained(s3, tmp_path, exists, why):
 
 
 @pytest.mark.parametrize(("last_bytes", "parts"), [(1, []), (2, [4, 0]), (3, [5, 0])])
-def test_a_file_is_sent_in_parts_once_it_fills_one(s3, monkeypatch, last_bytes, parts):
+def test_multipart_upload_starts_once_a_part_is_full(s3, monkeypatch, last_bytes, parts):
     monkeypatch.setattr(remote, "_PART_BYTES", 4)
     store, client = s3
     store.write("file", [bytes(2), bytes(last_bytes)])
@@ -250,7 +250,7 @@ def test_without_conditions_a_file_must_be_written_within_three_seconds(s3):
         creating(s3, [None], 3.1)
 
 
-def test_a_condition_that_was_enforced_once_saves_all_other_requests(s3):
+def test_verified_conditional_writes_need_no_extra_requests(s3):
     store, client = s3
     client.exists.return_value, client.cat_file.side_effect = (
         False,
@@ -263,7 +263,7 @@ def test_a_condition_that_was_enforced_once_saves_all_other_requests(s3):
         store.create("d", b"own")
 
 
-def test_a_store_on_demand_is_opened_once(tmp_path):
+def test_lazy_store_is_opened_once(tmp_path):
     store = StoreOnDemand(lambda: open_location(str(tmp_path)), "shard 0")
     assert store() is store()
     with pytest.raises(NoStoreError, match="shard 0"):

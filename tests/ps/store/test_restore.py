@@ -59,7 +59,7 @@ def assert_same_model(left: Sequence[Shard], right: Sequence[Shard]) -> None:
     section_bytes=st.sampled_from([500, 1 << 20]),
 )
 @settings(max_examples=25, deadline=None)
-def test_a_restored_shard_is_the_shard_that_sealed(
+def test_restored_shard_equals_the_sealed_shard(
     shards: int, epochs: list[int], compact_after: set[int], section_bytes: int
 ) -> None:
     _, location = folder()
@@ -161,7 +161,7 @@ def test_some_of_the_new_shards_can_be_restored_alone() -> None:
     )
 
 
-def test_nothing_ever_sealed_restores_to_new_shards() -> None:
+def test_empty_checkpoint_restores_to_fresh_shards() -> None:
     _, location = folder()
     job = Job(location, 2)
     for count in (2, 3):
@@ -220,7 +220,7 @@ def test_new_and_reset_parts_start_empty_and_the_rest_is_kept(count: int, with_b
     assert all(kept[f"layer.{i}"] == before[f"layer.{i}"] for i in (0, 2, 3, 4, 5))
 
 
-def test_a_damaged_file_is_named_and_not_read_again() -> None:
+def test_corrupt_file_is_reported_and_not_read_again() -> None:
     files, location = folder()
     job = Job(location, 2)
     for _ in range(3):
@@ -282,9 +282,7 @@ def test_bucket_ranges_equal_the_shard_map() -> None:
 @pytest.mark.parametrize("count", [2, 3])
 @pytest.mark.parametrize("at_rest", [False, True])
 @pytest.mark.parametrize("with_base", [False, True])
-def test_a_slot_that_is_reset_loses_its_rows_and_no_other_does(
-    count: int, at_rest: bool, with_base: bool
-) -> None:
+def test_resetting_a_slot_drops_only_its_rows(count: int, at_rest: bool, with_base: bool) -> None:
     _, location = folder()
     job = Job(location, 2)
     job.learn(20)

@@ -147,7 +147,7 @@ def test_a_pinned_checkpoint_is_kept(store: Location) -> None:
     assert epochs(store) == [3, 12]
 
 
-def test_the_living_writers_chains_are_kept(store: Location) -> None:
+def test_chains_of_the_live_writer_are_kept(store: Location) -> None:
     """Whether a checkpoint names it yet or not."""
     anew = [ShardChain(shard, Cursor(9, 2), ()) for shard in range(3)]
     for renewed in anew:
@@ -247,7 +247,7 @@ STEPS = [f"prune.{step}" for step in range(1, 6)]
 
 
 @pytest.mark.parametrize("last", STEPS)
-def test_a_crash_between_steps_leaves_every_checkpoint_whole(location: Location, last: str) -> None:
+def test_crash_between_steps_leaves_every_checkpoint_intact(location: Location, last: str) -> None:
     put(location, history(6, 4, 1))
     create_snapshot(CheckpointCatalog(location), "pinned", Cursor(3, 1), now_us=START_US)
     done: list[str] = []
@@ -272,7 +272,7 @@ def test_a_crash_between_steps_leaves_every_checkpoint_whole(location: Location,
     assert len(names(location)) == 3 + 3 + 3 + 1
 
 
-def test_a_crash_within_any_step_leaves_every_checkpoint_whole(
+def test_crash_within_any_step_leaves_every_checkpoint_intact(
     store: Location, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """After each single deletion, and whichever writer comes next."""
@@ -359,7 +359,7 @@ def test_limits_of_zero_are_rejected(limits: dict[str, int]) -> None:
         KeepSection(**limits).check()
 
 
-def test_a_snapshot_is_made_once(location: Location) -> None:
+def test_snapshot_is_created_only_once(location: Location) -> None:
     put(location, history(3))
     catalog = CheckpointCatalog(location)
     made = create_snapshot(catalog, "a", Cursor(2, 1), now_us=5)

@@ -40,7 +40,7 @@ def prunings(times_s, per_base, model=lambda _: GIB, keep=KEEP, pinned=()):
 
 
 @pytest.mark.parametrize("per_base", [1, 8])
-def test_a_model_that_changes_fast_keeps_a_day_within_30_copies(per_base):
+def test_fast_changing_model_keeps_a_day_of_history_within_30_copies(per_base):
     # Two days with a checkpoint every few minutes, and then one every second.
     slow = range(0, 2 * DAY_S, 2_400 // per_base)
     sizes, ages = zip(*prunings([*slow, *range(2 * DAY_S, 2 * DAY_S + 400)], per_base), strict=True)

@@ -75,7 +75,7 @@ def test_resharding_writes_the_same_bytes_however_its_tasks_run(
     assert len(found[0][1]) == after
 
 
-def test_a_shard_of_another_model_is_found_although_each_task_reads_one(tmp_path: Path) -> None:
+def test_shard_of_another_model_is_detected_across_per_shard_tasks(tmp_path: Path) -> None:
     location = open_location(str(tmp_path))
     manifest = replace(checkpoint(Job(location, 2)), at=Cursor(1, 2))
     write_block(location, replace(read_block(location, 1, Cursor(1, 1)), model="other"))
@@ -86,7 +86,7 @@ def test_a_shard_of_another_model_is_found_although_each_task_reads_one(tmp_path
     assert caught.value.name == block_name(1, Cursor(1, 1))
 
 
-def test_late_tasks_of_a_damaged_checkpoint_do_not_overwrite_the_bases_of_an_older_one(
+def test_late_tasks_of_a_corrupt_checkpoint_do_not_overwrite_fallback_bases(
     tmp_path: Path,
 ) -> None:
     location = open_location(str(tmp_path))

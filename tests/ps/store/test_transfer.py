@@ -102,7 +102,7 @@ def changed(tables=None, dense=None, **fields):
         ),
     ],
 )
-def test_each_part_that_is_not_copied_whole_is_reported_once(job, reset, lines):
+def test_each_partially_copied_part_is_reported_once(job, reset, lines):
     found = transfer_differences(STORED, job, ())
     assert (found.reset, found.reported()) == (reset, lines)
     if reset:
@@ -110,14 +110,14 @@ def test_each_part_that_is_not_copied_whole_is_reported_once(job, reset, lines):
 
 
 @pytest.mark.parametrize("settings", ["kept 30 s", "kept 90 s"])
-def test_other_settings_of_a_copied_slot_are_reported(settings):
+def test_changed_settings_of_a_copied_slot_are_reported(settings):
     job = changed({"default": replace(DEFAULT, slots={**DEFAULT.slots, 2: settings})})
     (line,) = transfer_differences(STORED, job, ()).reported()
     assert line.endswith(f"{settings}; previously kept 60 s")
     assert transfer_differences(STORED, job, ["user"]).reported() == []
 
 
-def test_the_state_of_a_recommender_is_rebuilt_with_one_note():
+def test_recommender_state_is_rebuilt_with_a_single_notice():
     stored = replace(STORED, tables={"@neighbors": DEFAULT, **STORED.tables})
     job = changed({"@neighbors": replace(DEFAULT, width=1, optimizer="other"), "bias": None})
     found = transfer_differences(stored, job, ())
@@ -129,7 +129,7 @@ def test_the_state_of_a_recommender_is_rebuilt_with_one_note():
     )
 
 
-def test_a_warm_start_keeps_weights_but_no_stream_state_and_no_other_optimizers_state():
+def test_warm_start_keeps_weights_but_drops_stream_and_foreign_optimizer_state():
     stored = replace(make_manifest(1), description=describe(specs(1)))
     tables = (TABLES[0], replace(TABLES[1], rule=AdaGrad()))
     spec = replace(
@@ -242,7 +242,7 @@ def test_a_stacked_regression_is_dropped_only_if_its_inputs_change():
     assert regressions_dropped(stored, {"stack": (), "floor": LAYER.parts}) == {"stack"}
 
 
-def test_every_missing_part_is_named_although_others_are_reset():
+def test_all_missing_parts_are_reported_even_if_others_are_reset():
     tables = dict.fromkeys("abc", DEFAULT)
     stored = replace(STORED, tables=tables, dense=dict.fromkeys("xyz", LAYER))
     assert differences(stored, replace(STORED, tables={}, dense={}), ["a", "x"]) == [
@@ -275,7 +275,7 @@ def test_dense_variables_are_sliced_or_joined_as_the_job_requires(
     assert (dense_of(restored), rows_of(restored)) == (expected, rows_of(job.shards))
 
 
-def test_a_restore_loads_only_the_selected_rows_and_reports_rising_progress():
+def test_restore_loads_only_selected_rows_and_reports_increasing_progress():
     _, location = folder()
     job, progress = Job(location, 1), []
     for _ in range(2):

@@ -71,18 +71,18 @@ def saved():
         yield lambda **policy: Saved(scheduler, **policy)
 
 
-def test_compaction_starts_at_the_number_of_blocks_and_is_followed_by_pruning(saved):
+def test_compaction_starts_at_the_block_count_limit_and_is_followed_by_pruning(saved):
     job = saved(compact_after=CompactSection(blocks=3), keep=KeepSection(1))
     assert job.save(7) == [1, 2, 0, 1, 2, 0, 1]
     assert (job.epochs(), job.maintenance.compacting) == ([6, 7], False)
 
 
 @pytest.mark.parametrize(("extra", "lengths"), [(0, [1, 0, 1, 0]), (1, [1, 2, 0, 1])])
-def test_compaction_starts_at_the_least_size(saved, extra, lengths):
+def test_compaction_starts_at_the_minimum_size(saved, extra, lengths):
     assert saved(compact_least_bytes=2 * BLOCK_BYTES + extra).save(4) == lengths
 
 
-def test_compaction_starts_when_the_blocks_reach_their_share_of_the_base(saved):
+def test_compaction_starts_when_blocks_reach_a_fraction_of_the_base_size(saved):
     job = saved(compact_least_bytes=1, compact_after=CompactSection(share=3.0))
     assert job.save(1) == [0]
     (base,) = job.store.list("bases")
@@ -91,7 +91,7 @@ def test_compaction_starts_when_the_blocks_reach_their_share_of_the_base(saved):
 
 
 @pytest.mark.parametrize(("more_rows", "lengths"), [(0, [1, 2, 3, 4, 0]), (1, [1, 2, 3, 4, 5])])
-def test_a_growing_model_is_compacted_when_its_files_exceed_it_by_their_share(
+def test_growing_model_is_compacted_when_file_overhead_exceeds_the_threshold(
     saved, more_rows, lengths
 ):
     job = saved(compact_least_bytes=1, compact_after=CompactSection(share=0.5))
@@ -101,7 +101,7 @@ def test_a_growing_model_is_compacted_when_its_files_exceed_it_by_their_share(
     assert job.save(5, {"default": rows}) == lengths
 
 
-def test_a_growing_model_gets_a_base_snapshot_at_the_number_of_blocks(saved):
+def test_growing_model_gets_a_base_snapshot_at_the_block_count_limit(saved):
     job = saved(compact_least_bytes=1, compact_after=CompactSection(share=0.5, blocks=4))
     assert job.save(5, {"default": 10**6}) == [0, 1, 2, 3, 0]
 
@@ -116,9 +116,7 @@ def test_pruning_runs_every_30_checkpoints_and_reports_the_oldest_offsets(saved)
     assert job.maintenance.stored.bytes == sum(info.size for info in job.store.list())
 
 
-def test_failures_are_retried_after_1_to_60_seconds_and_a_success_resets_the_delay(
-    saved, monkeypatch
-):
+def test_retry_delay_grows_from_1_to_60_seconds_and_resets_on_success(saved, monkeypatch):
     job, attempts_s = saved(prune_checkpoints=1), []
 
     def failing(*_, **__):
@@ -172,7 +170,7 @@ def test_checkpoints_of_uncertain_age_are_reported_once(saved, monkeypatch):
     assert job.epochs() == [6]
 
 
-def test_the_event_time_of_a_checkpoint_goes_back_only_on_request(saved):
+def test_checkpoint_event_time_decreases_only_on_request(saved):
     job = saved()
     assert job.writer.commit(WrittenEpoch({}, 0, 0)).event_ts_us == 0
     for epoch, event_ts_us in ((1, 9), (2, 5)):
@@ -214,7 +212,7 @@ def test_a_store_that_cannot_be_listed_at_the_start_is_counted_later():
         ({"compact_least_bytes": 1 << 20}, 4, 3 * BLOCK_BYTES + 99, False),
     ],
 )
-def test_blocks_are_only_merged_if_that_halves_their_number_within_an_eighth_of_the_memory(
+def test_blocks_merge_only_if_their_count_halves_within_an_eighth_of_memory(
     saved, policy, blocks, kept_bytes, is_merged
 ):
     job = saved(
@@ -232,7 +230,7 @@ def test_maintenance_is_paused_after_at_most_five_minutes(saved):
         job.maintenance.compact_now()
 
 
-def test_a_checkpoint_is_kept_while_it_is_pinned_and_can_be_pinned_after_a_dry_run(saved):
+def test_pinned_checkpoint_is_kept_and_pinning_works_after_a_dry_run(saved):
     job = saved(keep=KeepSection(1))
     job.save(3)
     first, second, _ = (info.at for info in CheckpointCatalog(job.store).checkpoints())

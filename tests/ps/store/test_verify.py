@@ -71,7 +71,7 @@ def damage(location: Location, name: str, at: int = -20) -> None:
     location.write(name, [data])
 
 
-def test_a_sound_store_has_no_problems(location: Location) -> None:
+def test_intact_store_passes_verification(location: Location) -> None:
     fill(location)
     progress: list[tuple[int, int]] = []
     report = verify(location, on_progress=lambda done, total: progress.append((done, total)))
@@ -108,7 +108,9 @@ def store() -> Location:
         ("store.identity", [1, 2, 3, 4, 5]),
     ],
 )
-def test_damage_is_named_with_its_consequence(store: Location, name: str, left: list[int]) -> None:
+def test_corruption_is_reported_with_its_impact(
+    store: Location, name: str, left: list[int]
+) -> None:
     damage(store, name)
     report = verify(store)
     assert [problem.name for problem in report.problems] == [name]
@@ -119,7 +121,7 @@ def test_damage_is_named_with_its_consequence(store: Location, name: str, left: 
     assert [problem.name for problem in verify(store).problems] == [name]
 
 
-def test_a_missing_file_is_named_with_its_consequence(store: Location) -> None:
+def test_missing_file_is_reported_with_its_impact(store: Location) -> None:
     name = block_name(1, Cursor(4, 1))
     store.delete([name])
     for deep in (True, False):
@@ -136,7 +138,7 @@ def test_a_shallow_verification_finds_only_missing_files(store: Location) -> Non
     assert report.files == 5 + 1 + 1 + 1
 
 
-def test_a_misnamed_block_is_named(store: Location) -> None:
+def test_misnamed_block_is_reported(store: Location) -> None:
     """Reordered, duplicated, of another shard."""
     for other in (block_name(0, Cursor(4, 1)), block_name(1, Cursor(5, 1))):
         name = block_name(0, Cursor(5, 1))
@@ -146,7 +148,7 @@ def test_a_misnamed_block_is_named(store: Location) -> None:
         assert "holds an update of shard" in report.problems[0].fault
 
 
-def test_a_block_that_does_not_follow_is_a_fault_of_its_checkpoint(store: Location) -> None:
+def test_non_consecutive_block_is_reported_against_its_checkpoint(store: Location) -> None:
     chains = [ShardChain(s, None, (Cursor(1, 1), Cursor(4, 1))) for s in range(2)]
     put(store, make_manifest(9, chains, generation=2))
     report = verify(store)
@@ -159,7 +161,7 @@ def test_a_block_that_does_not_follow_is_a_fault_of_its_checkpoint(store: Locati
     assert "follows epoch 3 of generation 1" in last.faults[0].fault
 
 
-def test_orphans_and_strangers_are_no_problems(store: Location) -> None:
+def test_orphaned_and_unrelated_files_pass_verification(store: Location) -> None:
     write_block(store, make_block(9, shard=1))
     store.write("notes.txt", [b"someone's"])
     store.write("blocks/shard-0001/e1.block", [b"someone's"])
@@ -181,7 +183,7 @@ def test_one_checkpoint_can_be_verified_alone(store: Location) -> None:
         verify(store, only=Cursor(7, 1))
 
 
-def test_a_file_of_another_version_is_a_problem(store: Location) -> None:
+def test_file_with_an_unsupported_version_fails_verification(store: Location) -> None:
     name = lease_name(1)
     content = bytearray(store.read(name)[:-16])
     content[4] = 9
@@ -191,6 +193,6 @@ def test_a_file_of_another_version_is_a_problem(store: Location) -> None:
     assert str(report.problems[0]).startswith(f"{name}: has format version 9, but this release")
 
 
-def test_an_empty_store_has_no_problems(tmp_path: Path) -> None:
+def test_empty_store_passes_verification(tmp_path: Path) -> None:
     report = verify(open_location(str(tmp_path / "none")))
     assert report == StoreVerification(str(tmp_path / "none"), 0, 0, (), (), (), ())

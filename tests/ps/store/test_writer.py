@@ -99,7 +99,7 @@ def test_a_manifest_without_new_blocks_repeats_the_previous_one(saved: Saved) ->
     assert two.ingest_us is None
 
 
-def test_a_header_that_does_not_follow_is_rejected(saved: Saved) -> None:
+def test_non_consecutive_header_is_rejected(saved: Saved) -> None:
     saved.learn(0, 0)
     header, n_bytes = saved.write(0, 2)
     saved.writer.commit(WrittenEpoch({0: header}, n_bytes, 2))
@@ -136,7 +136,7 @@ def test_a_successor_of_the_same_job_takes_over_at_once(tmp_path: Path) -> None:
     second.release()
 
 
-def test_a_lease_of_many_tokens_keeps_the_lock(tmp_path: Path) -> None:
+def test_lease_keeps_the_file_lock_across_many_tokens(tmp_path: Path) -> None:
     location, clock = open_location(str(tmp_path)), SystemClock()
     lease = StoreLease(location, LeaseHolder.of_this_process("job"), clock)
     for _ in range(20):

@@ -174,7 +174,7 @@ def _wait_until_passed_over(client: PredictClient, target: str) -> None:
     until(lambda: not upstream.is_good(), f"{target} is passed over")
 
 
-def test_a_server_that_hangs_costs_a_hedged_call_little() -> None:
+def test_hung_server_barely_delays_a_hedged_call() -> None:
     with make_world().server() as server, _child() as child:
         targets = [child.target, server.target]
         with PredictClient(targets, timeout_s=DEADLINE_S, hedge_after_s=0.05) as client:
@@ -188,7 +188,7 @@ def test_a_server_that_hangs_costs_a_hedged_call_little() -> None:
             assert clock.monotonic_s() - began_s < DEADLINE_S / 2
 
 
-def test_a_server_that_hangs_costs_one_deadline_and_is_then_passed_over(
+def test_hung_server_causes_one_timeout_and_is_then_skipped(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     with make_world().server() as server, _child() as child:
@@ -266,7 +266,7 @@ def test_new_targets_are_used_at_once_when_all_known_servers_failed() -> None:
             assert predicted(two) == 2
 
 
-def test_while_nobody_tells_the_targets_a_call_waits_for_them_until_its_deadline() -> None:
+def test_call_waits_for_target_discovery_until_its_deadline() -> None:
     one, two = make_world().server(), make_world().server()
     away = iter([OSError("the job is away")] * 10)
     with one, two:
@@ -286,7 +286,7 @@ def test_while_nobody_tells_the_targets_a_call_waits_for_them_until_its_deadline
             assert predicted(two) == 1
 
 
-def test_a_server_that_leaves_the_targets_finishes_its_calls() -> None:
+def test_server_removed_from_the_targets_finishes_its_calls() -> None:
     one, two = make_world().server(), make_world().server()
     with one, two:
         targets = Targets(one.target, two.target)
@@ -300,7 +300,7 @@ def test_a_server_that_leaves_the_targets_finishes_its_calls() -> None:
             assert load.errors == []
 
 
-def test_without_targets_the_error_says_why() -> None:
+def test_error_explains_why_there_are_no_targets() -> None:
     targets = Targets()
     retry = RetrySettings(rounds=2, first_s=0.001)
     with PredictClient(targets, timeout_s=DEADLINE_S, retry=retry) as client:

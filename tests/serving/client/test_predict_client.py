@@ -20,7 +20,7 @@ pytestmark = pytest.mark.system
 ITEMS = [{"item_id": 1}]
 
 
-def test_servers_take_turns() -> None:
+def test_calls_are_distributed_round_robin() -> None:
     with make_world().server() as one, make_world().server() as two:
         with PredictClient([one.target, two.target], timeout_s=DEADLINE_S) as client:
             wait_until_used(client, one.target, two.target)
@@ -30,7 +30,7 @@ def test_servers_take_turns() -> None:
 
 
 @pytest.mark.parametrize("host", ["127.0.0.1", "localhost"])
-def test_no_proxy_stands_between_client_and_server(
+def test_client_connects_directly_without_a_proxy(
     host: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     for name in ("http_proxy", "https_proxy", "grpc_proxy"):
@@ -58,7 +58,7 @@ def test_calls_go_to_the_second_server_when_the_first_stops() -> None:
     two.stop()
 
 
-def test_a_server_without_a_model_is_passed_over_until_it_has_one() -> None:
+def test_server_is_skipped_until_it_has_a_model() -> None:
     late = make_world(ready=False)
     with late.server() as one, make_world().server() as two:
         with PredictClient([one.target, two.target], timeout_s=DEADLINE_S) as client:
@@ -85,7 +85,7 @@ class CountingRandom(random.Random):
         return b
 
 
-def test_retries_are_bounded_and_their_waits_double() -> None:
+def test_retries_are_bounded_with_exponential_backoff() -> None:
     rng = CountingRandom()
     retry = RetrySettings(rounds=4, first_s=0.001, max_s=0.003)
     with (
@@ -99,7 +99,7 @@ def test_retries_are_bounded_and_their_waits_double() -> None:
     assert rng.bounds == [0.001, 0.002, 0.003, 0.003]
 
 
-def test_retries_end_with_the_deadline() -> None:
+def test_retries_stop_at_the_deadline() -> None:
     clock = SystemClock()
     retry = RetrySettings(rounds=1_000_000, first_s=0.01, max_s=0.05)
     began = clock.monotonic_s()
@@ -111,7 +111,7 @@ def test_retries_end_with_the_deadline() -> None:
     assert clock.monotonic_s() - began < DEADLINE_S
 
 
-def test_a_client_needs_targets_and_a_round() -> None:
+def test_client_requires_a_target_and_at_least_one_retry_round() -> None:
     with PredictClient(
         f"{rejecting()}, {rejecting().replace('127.0.0.1', 'localhost')},"
     ) as client:
@@ -122,7 +122,7 @@ def test_a_client_needs_targets_and_a_round() -> None:
         RetrySettings(rounds=0)
 
 
-def test_a_server_that_comes_back_on_its_port_is_used_again() -> None:
+def test_server_restarted_on_the_same_port_is_used_again() -> None:
     world = make_world()
     first = world.server(ServingConfig(port=free_port()))
     first.start()

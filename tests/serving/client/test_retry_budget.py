@@ -59,17 +59,17 @@ def call(*servers: Server) -> int:
     return responded
 
 
-def test_servers_that_are_all_busy_are_asked_once_by_each_call() -> None:
+def test_each_call_tries_once_if_all_servers_are_busy() -> None:
     one, two = Server(is_busy=True), Server(is_busy=True)
     assert call(one, two) == 0
     assert one.requested == two.requested == CALLS + RetryBudget.MOST
 
 
-def test_no_call_fails_while_one_server_has_time() -> None:
+def test_no_call_fails_while_one_server_has_capacity() -> None:
     assert call(Server(is_busy=True), Server(is_busy=False)) == CALLS
 
 
-def test_answers_count_however_they_were_asked_for() -> None:
+def test_asynchronous_responses_also_refill_the_retry_budget() -> None:
     unknown: Any = Server(is_busy=False)
     with ServiceClient("here", lambda *_: unknown, timeout_s=60.0) as client:
         while client._budget.take():

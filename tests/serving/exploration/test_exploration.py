@@ -55,7 +55,7 @@ SPEC = FeatureSpec((Categorical("user", "user", 1), MultiValued("tags", "tags", 
 
 @pytest.mark.parametrize("share", [None, 0.4])
 @pytest.mark.parametrize("policy", [Optimistic(), Thompson(), Ucb(), EpsilonGreedy(0.3)])
-def test_propensities_are_how_often_a_choice_is_made(policy: Policy, share) -> None:
+def test_propensities_match_empirical_choice_frequencies(policy: Policy, share) -> None:
     """The second choice as well, given the first."""
     slates = [choose(Explore(policy, 2), LOGITS, DEVIATIONS, str(i), share) for i in range(2_000)]
     reported = {
@@ -98,7 +98,7 @@ def test_the_random_share_is_independent_of_other_hashes(seed) -> None:
 
 
 @pytest.mark.parametrize("policy", [Optimistic(), Thompson(), Ucb(2.0), EpsilonGreedy(0.5)])
-def test_a_slate_repeats_nothing_and_a_request_its_slate(policy: Policy) -> None:
+def test_slate_has_no_duplicates_and_is_deterministic_per_request(policy: Policy) -> None:
     for places in (1, 3, 9):
         slate, again = (
             choose(Explore(policy, places), LOGITS, DEVIATIONS, "request 7") for _ in range(2)
@@ -115,13 +115,15 @@ def test_a_slate_repeats_nothing_and_a_request_its_slate(policy: Policy) -> None
         (EpsilonGreedy(0.5), [3, 1, 2, 0, 4], [0.1, 0.625, 1 / 6, 0.75, 1]),
     ],
 )
-def test_a_request_id_gives_the_slate_of_earlier_releases(policy, candidates, propensities) -> None:
+def test_request_id_gives_the_same_slate_as_in_earlier_releases(
+    policy, candidates, propensities
+) -> None:
     slate = choose(Explore(policy, 5), LOGITS, DEVIATIONS, "request 7")
     assert slate.candidates.tolist() == candidates
     assert slate.propensities == pytest.approx(propensities, rel=1e-4)
 
 
-def test_confidence_bounds_prefer_what_is_little_known() -> None:
+def test_confidence_bounds_favor_uncertain_items() -> None:
     slate = choose(Explore(Ucb(2.0), 2), LOGITS, DEVIATIONS, "")
     assert slate.candidates.tolist() == [2, 0]
     assert slate.propensities.tolist() == [1.0, 1.0]
@@ -138,7 +140,7 @@ def test_confidence_bounds_prefer_what_is_little_known() -> None:
         lambda: Explore(Thompson(), 0),
     ],
 )
-def test_impossible_policies_are_rejected(make: Callable[[], object]) -> None:
+def test_invalid_policies_are_rejected(make: Callable[[], object]) -> None:
     with pytest.raises(ConfigError):
         make()
 
@@ -166,7 +168,7 @@ def teach(shard: Shard, wanted: U64, times: int) -> None:
 @pytest.mark.parametrize(
     "optimizer", [FtrlProximal(), AdaGrad(), Kalman(redundancy=0.0, forgetting=0.0)]
 )
-def test_replicas_know_how_much_examples_have_said_of_each_row(optimizer: Optimizer) -> None:
+def test_replicas_receive_the_accumulated_evidence_of_each_row(optimizer: Optimizer) -> None:
     """By blocks, and by a base."""
     shard = shard_of(optimizer)
     first = replica_of([shard.spec], ManualClock(0))
@@ -202,7 +204,7 @@ def query(*tags: list[int], user: int = 1) -> Query:
     return Query(candidates, pa.RecordBatch.from_pydict({"user": [user]}), 0)
 
 
-def test_the_more_is_known_the_surer_is_an_answer() -> None:
+def test_prediction_uncertainty_falls_with_more_evidence() -> None:
     """Log-odds vary by 2 before anything is known, half of it for each feature; a mean of values by less."""
     shard = shard_of(Kalman(fields=2, redundancy=0.0, forgetting=0.0))
     teach(shard, np.concatenate([fids(1), fids(5, slot=2)]), 12)
@@ -242,7 +244,7 @@ def test_without_evidence_only_epsilon_greedy_explores() -> None:
 
 
 @pytest.mark.system
-def test_impressions_are_what_was_chosen_and_how_probably() -> None:
+def test_impressions_record_the_chosen_items_and_their_propensities() -> None:
     shard = shard_of(Kalman(fields=2))
     teach(shard, fids(1), 3)
     written = list[pa.RecordBatch]()

@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from trilith.serving.replica.shard_set import ShardSet
 
 
-def test_a_message_brings_arrays_and_files() -> None:
+def test_message_carries_arrays_and_file_descriptors() -> None:
     ours, end = ProcessChannel.pair()
     theirs = ProcessChannel(end)
     read, write = os.pipe()
@@ -50,7 +50,7 @@ def test_a_message_brings_arrays_and_files() -> None:
 
 
 @pytest.mark.parametrize("hang_timeout_s", [5.0, 120.0])
-def test_a_silent_process_is_killed_after_the_configured_time(hang_timeout_s: float) -> None:
+def test_unresponsive_process_is_killed_after_the_configured_timeout(hang_timeout_s: float) -> None:
     clock, process = ManualClock(), MagicMock(heard_s=0.0)
     began_s, config = clock.monotonic_s(), ServingConfig(hang_timeout_s=hang_timeout_s)
     server = MagicMock(config=config, _clock=clock, _least_hung_s=0.0)
@@ -60,7 +60,7 @@ def test_a_silent_process_is_killed_after_the_configured_time(hang_timeout_s: fl
     assert clock.monotonic_s() - began_s == pytest.approx(hang_timeout_s, abs=0.5)
 
 
-def test_a_slow_receiver_is_not_waited_for() -> None:
+def test_slow_receiver_does_not_block_the_sender() -> None:
     ours, end = ProcessChannel.pair()
     with end:
         sent = 0
@@ -72,7 +72,7 @@ def test_a_slow_receiver_is_not_waited_for() -> None:
 
 
 @pytest.mark.system
-def test_a_process_in_which_something_runs_is_not_forked() -> None:
+def test_process_with_running_threads_is_not_forked() -> None:
     """Threads, and gRPC's are some, do not survive it: whoever holds a lock then would hold it for ever."""
     over = threading.Event()
     thread = threading.Thread(target=over.wait)
@@ -100,7 +100,7 @@ def test_a_port_is_shared_by_the_processes_of_one_replica_only() -> None:
     SharedPort("127.0.0.1", first.port).release()
 
 
-def test_attached_rows_are_those_of_the_replica_and_change_with_them() -> None:
+def test_attached_rows_match_the_replica_and_reflect_its_updates() -> None:
     stores = {TABLE: TableStores(ServingTable(TABLE_SPEC, 7), shared=True)}
     replica = Replica(MODEL, stores, ManualClock())
     sets: list[ShardSet] = []
@@ -131,7 +131,7 @@ def test_attached_rows_are_those_of_the_replica_and_change_with_them() -> None:
     assert_equal()
 
 
-def test_counts_of_processes_add_up_and_survive_them() -> None:
+def test_per_process_counters_are_summed_and_survive_process_exit() -> None:
     replica = Replica(MODEL, {}, ManualClock())
     merged = MergedMetrics(ServingMetrics(replica).registry)
     servers = [ServingMetrics(replica) for _ in range(2)]

@@ -124,7 +124,7 @@ _CANDIDATES = st.fixed_dictionaries({"item_id": _IDS}, optional={"price": _PRICE
 
 @settings(max_examples=80, deadline=None)
 @given(_CONTEXTS, _CANDIDATES, st.sampled_from([*MODELS]), st.booleans())
-def test_both_ways_give_the_same_predictions(
+def test_fast_and_general_paths_give_the_same_predictions(
     context: dict[str, Any], columns: dict[str, list[Any]], kind: str, packed: bool
 ) -> None:
     if packed:
@@ -152,7 +152,7 @@ _BODIES += [_BODIES[0] + _SLATE, _SLATE + _BODIES[1]]
 
 @settings(max_examples=400, deadline=None)
 @given(st.data())
-def test_what_is_taken_from_spoilt_bytes_is_what_protobuf_reads(data: st.DataObject) -> None:
+def test_fast_path_agrees_with_protobuf_on_corrupted_bytes(data: st.DataObject) -> None:
     body = bytearray(data.draw(st.sampled_from(_BODIES)))
     for _ in range(data.draw(st.integers(1, 3))):
         at = data.draw(st.integers(0, len(body) - 1))
@@ -193,7 +193,9 @@ def test_what_is_taken_from_spoilt_bytes_is_what_protobuf_reads(data: st.DataObj
         named_request({}, []),
     ],
 )
-def test_a_wrong_request_is_left_to_the_way_that_says_why(request_: pb.PredictRequest) -> None:
+def test_invalid_request_falls_back_to_the_general_path_for_its_error(
+    request_: pb.PredictRequest,
+) -> None:
     body = request_.SerializeToString()
     assert WAYS["fm"].directly(body) is None
     with pytest.raises(BadRequestError):

@@ -120,7 +120,7 @@ _OK = {"position": 1}
         ({}, {"position": 1}, "'position', candidate 0: is missing and has no default"),
     ],
 )
-def test_a_value_that_a_feature_cannot_use_is_named_with_its_candidate(
+def test_invalid_feature_value_is_reported_with_its_candidate(
     context: dict[str, object], candidate: dict[str, object], message: str
 ) -> None:
     request = named_request(context, [{}, candidate])  # type: ignore[arg-type, list-item]
@@ -129,7 +129,7 @@ def test_a_value_that_a_feature_cannot_use_is_named_with_its_candidate(
         WORLD.predictor.predict(query)
 
 
-def test_a_value_may_come_in_any_type() -> None:
+def test_feature_values_of_any_type_are_accepted() -> None:
     expected = _predict(WORLD, item_id=12, price=3, age=float("nan"))
     for item, price in (("12", "3"), (12.0, 3.0), ("12.0", "3.0"), (b"12", True + 2)):
         assert _predict(WORLD, item_id=item, price=price) == expected
@@ -140,7 +140,7 @@ def test_nothing_is_predicted_before_the_replica_is_ready() -> None:
         _predict(make_world(ready=False), item_id=1)
 
 
-def test_an_answer_that_is_not_finite_is_an_error() -> None:
+def test_non_finite_prediction_raises_an_error() -> None:
     world = make_world()
     world.replica.apply(block(2, scale=float("inf")))
     with pytest.raises(ServingError, match="NaN or infinite"), np.errstate(all="ignore"):
@@ -148,7 +148,7 @@ def test_an_answer_that_is_not_finite_is_an_error() -> None:
 
 
 @pytest.mark.system
-def test_threads_that_predict_at_once_get_the_same_answers() -> None:
+def test_concurrent_threads_get_the_same_predictions() -> None:
     expected = [_predict(WORLD, item_id=i) for i in range(20)]
     wrong: list[int] = []
 
@@ -172,7 +172,7 @@ def test_threads_that_predict_at_once_get_the_same_answers() -> None:
         (_OK, {"tags": ["t"] * 40}, "tags"),
     ],
 )
-def test_a_small_request_for_too_many_ids_is_rejected_before_they_are_made(
+def test_small_request_that_expands_to_too_many_ids_is_rejected_early(
     context: dict[str, object], candidate: dict[str, object], named: str
 ) -> None:
     candidates: list[dict[str, object]] = [candidate] * 5_000
@@ -191,7 +191,7 @@ def test_a_small_request_for_too_many_ids_is_rejected_before_they_are_made(
     assert peak < 32 << 20  # 100,000,000 ids would take 800 MB for the fids alone
 
 
-def test_a_request_has_as_many_ids_as_it_may() -> None:
+def test_request_is_accepted_up_to_exactly_the_id_limit() -> None:
     request = named_request({"position": 1, "tags": ["a", "b"]}, [{"item_id": 1}] * 3)
     # Six ids a candidate of one value each, and two of the list; a title has none.
     fits = 3 * (6 + 2)

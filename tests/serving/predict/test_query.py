@@ -38,7 +38,7 @@ def _column(query: Query, name: str) -> list[object]:
     return values
 
 
-def test_a_request_by_name_is_read() -> None:
+def test_request_with_named_features_is_parsed() -> None:
     query = _json_query()
     assert query.size == 2
     assert query.event_ts_us == 5
@@ -77,7 +77,7 @@ def _fids(request: pb.PredictRequest, feature: str) -> list[list[int]]:
     return [column.fids[b:e].tolist() for b, e in pairwise(ends)]
 
 
-def test_a_packed_request_means_the_same() -> None:
+def test_packed_request_is_equivalent_to_a_named_request() -> None:
     context = {"user_id": 42, "position": 1.0}
     named = named_request(
         context, [{"item_id": "x", "tags": ["a", "b"], "title": "red shoes"}, {"item_id": None}]
@@ -90,7 +90,7 @@ def test_a_packed_request_means_the_same() -> None:
         assert _fids(packed, feature) == _fids(named, feature)
 
 
-def test_texts_of_a_list_are_split_as_one_text_is() -> None:
+def test_strings_in_a_list_are_split_like_a_single_string() -> None:
     expected = [[fid(5, "red"), fid(5, "shoes")], [fid(5, "blue"), fid(5, "hat")], []]
     titles = [["red", "shoes"], "blue hat", None]
     for request in (
@@ -107,7 +107,7 @@ def test_a_single_value_of_a_multi_valued_feature_is_a_list_of_one() -> None:
     assert _fids(packed, "tags") == [[fid(4, 3)], [fid(4, 4)]]
 
 
-def test_values_of_several_types_are_one_feature() -> None:
+def test_feature_accepts_values_of_mixed_types() -> None:
     mixed: list[Any] = [1, "x", 12.0, True, None, 2**64, ["7"], date(2024, 1, 3)]
     expected = [[fid(3, v)] for v in (1, "x", 12, "true", None, str(2**64), 7, "2024-01-03")]
     assert _fids(packed_request(_OK, {"item_id": mixed[:3]}), "item") == expected[:3]
@@ -122,7 +122,7 @@ def test_values_of_several_types_are_one_feature() -> None:
         assert [[value] for value in found.fids.tolist()] == expected
 
 
-def test_a_feature_that_no_candidate_has_may_come_as_an_empty_column() -> None:
+def test_feature_missing_from_all_candidates_may_be_an_empty_column() -> None:
     packed = packed_request({"position": 1}, {"item_id": [1, 2], "price": [None, None]})
     assert _fids(packed, "price_bucket") == [[fid(6, None)]] * 2
 
@@ -151,7 +151,7 @@ _OK = {"position": 1}
         ),
     ],
 )
-def test_a_wrong_feature_is_named_with_its_candidate(
+def test_invalid_feature_is_reported_with_its_candidate(
     context: Mapping[str, int], candidate: Mapping[str, int], message: str
 ) -> None:
     with pytest.raises(FeatureValueError, match=message):
@@ -185,12 +185,12 @@ def _packed(**columns: pb.Column) -> pb.PredictRequest:
         (_packed(position=pb.Column(ints=pb.Ints(values=[1]))), "in both the context and"),
     ],
 )
-def test_a_wrong_column_is_named(request_: pb.PredictRequest, message: str) -> None:
+def test_invalid_column_is_reported_by_name(request_: pb.PredictRequest, message: str) -> None:
     with pytest.raises(FeatureValueError, match=message):
         _read(request_)
 
 
-def test_a_packed_context_is_one_example() -> None:
+def test_packed_context_must_have_one_row() -> None:
     column = pb.Column(name="user_id", ints=pb.Ints(values=[1, 2]))
     other = pb.Column(name="item_id", ints=pb.Ints(values=[1, 2]))
     packed = pb.PackedFeatures(context=[column], candidates=[other])
@@ -204,14 +204,14 @@ def test_a_packed_context_is_one_example() -> None:
         _read(pb.PredictRequest(packed=twice))
 
 
-def test_a_value_without_content_is_rejected() -> None:
+def test_unset_value_is_rejected() -> None:
     with pytest.raises(
         FeatureValueError, match="'item_id', candidate 0: the feature was sent without a value"
     ):
         _read(_json('{"candidates": [{"features": {"item_id": {}}}]}'))
 
 
-def test_unknown_features_are_ignored_if_the_request_says_so() -> None:
+def test_unknown_features_are_ignored_on_request() -> None:
     request = named_request({"position": 1, "usr": 3}, [{"item_id": 1, "itme": 2.5}])
     request.ignore_unknown_features = True
     query = _read(request)

@@ -25,7 +25,7 @@ def test_caps_and_pages_are_sent_and_received():
 @pytest.mark.parametrize(
     ("kind", "own"), [(plain.RecommendRequest, {}), (plain.SimilarRequest, {"similar_to": 1})]
 )
-def test_both_http_routes_take_caps_and_pages(kind, own):
+def test_both_http_routes_accept_caps_and_pages(kind, own):
     body = json.dumps({"maxPer": {"Author": "2"}, "page": "abc", **own}).encode()
     request = _recommend_message(decoded_json(msgspec.json.Decoder(kind), body))
     assert (dict(request.max_per), request.page) == ({"Author": 2}, "abc")

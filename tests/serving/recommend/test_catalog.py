@@ -15,7 +15,7 @@ from trilith.serving.replica.row_store import RowChanges, TableStore
 
 
 @pytest.mark.parametrize("dim", [0, 3, 16])
-def test_the_best_are_those_of_a_sort_whatever_came_and_went(dim) -> None:
+def test_top_k_matches_a_full_sort_after_any_inserts_and_removals(dim) -> None:
     rng, catalog, plain = np.random.default_rng(dim), ItemCatalog(dim, ["odd"]), {}
     for _ in range(30):
         come, go = (
@@ -43,7 +43,7 @@ def test_the_best_are_those_of_a_sort_whatever_came_and_went(dim) -> None:
     assert len(catalog) == len(plain) < len(catalog.items.fids) < 900
 
 
-def test_groups_find_nearly_all_of_the_best_after_every_item_has_moved() -> None:
+def test_ivf_index_keeps_high_recall_after_all_vectors_change() -> None:
     rng, catalog, fids = (
         np.random.default_rng(1),
         ItemCatalog(7, ()),
@@ -72,7 +72,7 @@ def test_groups_find_nearly_all_of_the_best_after_every_item_has_moved() -> None
     )
 
 
-def test_the_changes_of_a_slot_are_the_rows_that_were_written() -> None:
+def test_slot_changes_list_the_written_rows() -> None:
     rng, store = (
         np.random.default_rng(1),
         TableStore(TableSpec("t", 1, Sgd(), Initializer(), ()), seed=0),

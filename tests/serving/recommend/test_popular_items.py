@@ -19,7 +19,7 @@ def engine_with(items):
     return trilith.Model("recommender").fit(log)._engine("test")
 
 
-def test_popular_items_follow_a_switch_of_models_even_if_their_versions_are_equal(monkeypatch):
+def test_popular_items_follow_a_model_switch_even_with_equal_versions(monkeypatch):
     engines = {items: engine_with(items) for items in ("ab", "cd")}
     plan, clock, spec = engines["ab"].spec, engines["ab"].clock, engines["ab"].predictor.spec
     replica = replica_of(plan.shards, clock, make_model=plan.make_model)

@@ -92,7 +92,7 @@ def test_ignored_items_are_demoted_for_their_user_only(kind):
 
 @pytest.mark.system
 @every_kind
-def test_a_new_item_without_attributes_has_the_last_position_until_its_trial_ends(kind):
+def test_new_item_without_attributes_is_placed_last_until_its_trial_ends(kind):
     model = trained(kind, {"trial_views": 3})
     model.partial_fit([{"user": None, "item": "lamp", "click": None}])
     for user in ("ada", "bo", "cy"):
@@ -112,7 +112,7 @@ def test_a_new_item_without_attributes_has_the_last_position_until_its_trial_end
 
 
 @pytest.mark.system
-def test_a_job_without_selection_rules_takes_a_new_item_but_keeps_its_slate():
+def test_new_item_is_added_but_not_promoted_without_selection_rules():
     model = trained("fm")
     best = model.recommend("ada", 3)
     model.partial_fit([{"user": None, "item": "lamp", "click": None}])
@@ -121,7 +121,7 @@ def test_a_job_without_selection_rules_takes_a_new_item_but_keeps_its_slate():
 
 
 @pytest.mark.system
-def test_the_propensity_of_a_trial_is_its_frequency():
+def test_trial_propensity_matches_its_frequency():
     serve = {"recommend": {"item": "item", "selection": {"trial_share": 1}}}
     model = trilith.Model("recommender", label="click", serve=serve).fit({"item": range(12)})
     show(model, "ada", range(6), 0)
@@ -158,7 +158,7 @@ def test_caps_fill_the_slate_from_the_whole_catalog_and_pages_never_repeat(kind,
 
 
 @pytest.mark.system
-def test_selection_rules_need_to_know_the_user():
+def test_selection_rules_require_a_user_feature():
     features = dict.fromkeys(("user", "device", "item"), "categorical")
     model = trilith.Model(
         "fm", features=features, serve={"recommend": {"item": "item", "selection": {}}}
@@ -167,7 +167,7 @@ def test_selection_rules_need_to_know_the_user():
         model.fit({"user": [1], "device": [1], "item": [1], "label": [1]})
 
 
-def test_a_page_token_holds_its_items_and_is_checked():
+def test_page_token_encodes_its_items_and_is_validated():
     items = np.array([0, 7, (1 << 48) - 1])
     token = page_token(items)
     assert earlier_items(token, 3).tolist() == items.tolist()

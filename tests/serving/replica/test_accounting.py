@@ -53,7 +53,7 @@ def test_only_new_incremental_updates_count_as_synced_and_as_stale():
     assert len(changes) == 4
 
 
-def test_a_gap_or_a_wrong_shard_is_named_with_its_numbers():
+def test_gap_or_wrong_shard_is_reported_with_its_numbers():
     replica = Replica(MODEL, {TABLE: DictStore}, ManualClock())
     with pytest.raises(BlockGapError) as first:
         replica.apply(block(5))
@@ -76,7 +76,7 @@ def test_a_gap_or_a_wrong_shard_is_named_with_its_numbers():
             replica.apply_base(0, pieces)
 
 
-def test_a_replica_that_cannot_catch_up_is_ready_15_seconds_after_it_has_loaded():
+def test_lagging_replica_becomes_ready_15_seconds_after_loading():
     clock, calls = ManualClock(3_000_000), []
     replica = Replica(MODEL, {TABLE: DictStore}, clock, awaits_catch_up=True)
     replica.when_ready(lambda: calls.append(clock.now_us()))
@@ -87,7 +87,7 @@ def test_a_replica_that_cannot_catch_up_is_ready_15_seconds_after_it_has_loaded(
     assert calls == [18_000_000]
 
 
-def test_a_model_is_as_old_as_its_oldest_shard_and_never_younger_than_now():
+def test_model_age_is_that_of_its_oldest_shard_and_never_negative():
     version = ModelVersion(
         MODEL, (ShardVersion(0, 1, 1, 7, 2_000_000), ShardVersion(1, 1, 1, 5, 3_000_000))
     )
@@ -102,7 +102,7 @@ def test_a_model_is_as_old_as_its_oldest_shard_and_never_younger_than_now():
 @pytest.mark.parametrize(
     ("partition", "sealed_us"), [("history@5/a", 1_000_000), ("live@5/a", 9_000_000)]
 )
-def test_weights_from_the_history_are_as_old_as_their_events(partition, sealed_us):
+def test_weights_trained_on_historical_data_are_aged_by_event_time(partition, sealed_us):
     update = replace(block(1, sealed_us=9_000_000), positions={partition: 1})
     assert ShardVersion.of(update).sealed_us == sealed_us
 
@@ -151,7 +151,7 @@ def test_a_row_takes_no_more_words_than_its_weights_need(encoding, words):
     assert [Encoding(encoding).words(width) for width in (1, 2, 3, 6, 7)] == words
 
 
-def test_a_row_costs_its_id_its_weights_and_its_share_of_the_index():
+def test_row_memory_covers_its_id_weights_and_index_share():
     expiring = replace(SPEC, slots=(SlotPolicy(0, ttl_s=10),))
     assert [ServingTable(spec, 0).row_bytes for spec in (SPEC, expiring)] == [
         8 + 8 + 12,
@@ -161,7 +161,7 @@ def test_a_row_costs_its_id_its_weights_and_its_share_of_the_index():
         assert most_used(lines_for(rows) - 1) <= rows < most_used(lines_for(rows))
 
 
-def test_random_rounding_depends_on_the_id_the_time_and_the_column():
+def test_stochastic_rounding_depends_on_id_time_and_column():
     count, half_step = 2_000, 2.0**-14
     weights, same, varied = (
         np.full((count, 2), half_step, np.float32),
@@ -184,7 +184,7 @@ def test_the_clock_of_a_store_stays_within_the_range_of_stored_times():
     assert store.read(fids(1, 2))[0][:, 0].tolist() == [1, 0]
 
 
-def test_an_update_is_written_whole_in_chunks_and_a_recreated_row_never_leaves(monkeypatch):
+def test_update_is_written_in_chunks_and_recreated_rows_are_not_removed(monkeypatch):
     monkeypatch.setattr(shard_tables, "_CHUNK_WEIGHTS", 5)
     store, calls = DictStore(), []
     store.remove = lambda ids: calls.append(("remove", ids.tolist()))
@@ -195,7 +195,7 @@ def test_an_update_is_written_whole_in_chunks_and_a_recreated_row_never_leaves(m
 
 
 @pytest.mark.parametrize("rows", [0, 5, 40, 1_000])
-def test_a_copy_of_a_store_has_its_rows_and_changes_alone(rows):
+def test_store_copy_has_the_same_rows_and_is_independent(rows):
     store = TableStores(ServingTable(SPEC, 0), shared=True)()
     for fid in range(0, rows, 5):
         write(store, range(fid, fid + 5), fid)
@@ -215,7 +215,7 @@ def test_a_copy_of_a_store_has_its_rows_and_changes_alone(rows):
         os.fstat(fd)
 
 
-def test_changed_rows_are_found_once_and_all_rows_after_the_index_has_grown():
+def test_changed_rows_are_listed_once_and_index_growth_lists_all_rows():
     store = TableStore(SPEC, seed=0)
     changes = RowChanges(store, slot=0)
     write(store, [1, 2, 1 << 48])

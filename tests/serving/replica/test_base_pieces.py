@@ -35,7 +35,7 @@ def leading(shard):
 
 
 @pytest.mark.parametrize("seed", range(6))
-def test_a_standby_equals_a_leader_that_trained_and_evicted_between_pieces(monkeypatch, seed):
+def test_standby_matches_a_leader_that_trained_and_evicted_between_chunks(monkeypatch, seed):
     monkeypatch.setattr("trilith.ps.table.sealing._PIECE_WORDS", 200)
     full = replace(TABLES[1], capacity_rows=150, on_full="evict")
     spec = replace(specs(1)[0], tables=(TABLES[0], full))
@@ -91,7 +91,7 @@ def test_the_old_shard_serves_until_a_restarted_stream_has_ended():
     assert_equal(replica, new)
 
 
-def test_a_reshard_frees_old_shards_early_and_serves_every_row_even_if_interrupted():
+def test_reshard_frees_old_shards_early_and_serves_all_rows_if_interrupted():
     job, rows = trained(2), AttachedRows()
     replica, child = (replica_of(specs(2), ManualClock(), shared=True) for _ in range(2))
     replica.when_changed(lambda shards: child.switch(rows.shard_set(*shared(shards))))

@@ -31,7 +31,7 @@ def served(weights: F32, served_as: ServedAs, seen_s: int = 0) -> F32:
 
 
 @pytest.mark.parametrize("width", [1, 6, 17])
-def test_a_weight_is_at_most_one_step_off(width: int) -> None:
+def test_quantization_error_is_at_most_one_step(width: int) -> None:
     weights = np.random.default_rng(1).normal(size=(500, width)).astype(np.float32)
     weights[0] = 0
     np.testing.assert_array_equal(served(weights, "float32"), weights)
@@ -44,7 +44,7 @@ def test_a_weight_is_at_most_one_step_off(width: int) -> None:
     assert (np.abs(served(small, "q2.13") - small) < 2.0**-13).all()
 
 
-def test_rounding_at_random_adds_nothing_on_the_average() -> None:
+def test_stochastic_rounding_is_unbiased() -> None:
     weights = np.full((20_000, 1), 0.3 * 2.0**-13, dtype=np.float32)
     found = served(weights, "q2.13")
     assert set(np.unique(found)) == {0.0, 2.0**-13}
@@ -55,14 +55,14 @@ def test_rounding_at_random_adds_nothing_on_the_average() -> None:
 
 
 @pytest.mark.parametrize("served_as", ENCODINGS)
-def test_a_weight_that_is_no_number_does_not_become_one(served_as: ServedAs) -> None:
+def test_nan_weight_is_not_encoded_as_a_finite_number(served_as: ServedAs) -> None:
     weights = np.array([[1, np.nan, 2], [1, 2, 3]], dtype=np.float32)
     found = served(weights, served_as)
     assert np.isnan(found[0, 1])
     np.testing.assert_allclose(found[1], [1, 2, 3], atol=0.02)
 
 
-def test_what_is_too_large_becomes_the_largest() -> None:
+def test_out_of_range_weights_saturate() -> None:
     weights = np.array([[1e9, -1e9]], dtype=np.float32)
     assert served(weights, "float16").tolist() == [[65_504, -65_504]]
     assert served(weights, "q2.13").tolist() == [[32_767 / 8_192, -32_767 / 8_192]]
@@ -72,7 +72,7 @@ def test_every_encoding_of_the_job_file_has_a_code() -> None:
     assert [Encoding(name).code for name in ENCODINGS] == [0, 1, 2, 3]
 
 
-def test_random_rounding_is_the_same_on_every_replica_and_in_every_release():
+def test_stochastic_rounding_is_identical_across_replicas_and_releases():
     def uniform_of(fid, seen_s, column):
         """Compute the finalizer of SplitMix64, without its last step."""
         golden, mask = 0x9E3779B97F4A7C15, 2**64 - 1

@@ -103,7 +103,7 @@ def _value(replica: Replica, fid: int = 0) -> float:
     return float(replica.read({TABLE: fids(fid)}).rows[TABLE][0, 0])
 
 
-def test_every_shard_starts_from_a_base_and_goes_on_with_the_next_blocks() -> None:
+def test_each_shard_loads_a_base_snapshot_and_then_applies_later_blocks() -> None:
     replica, feed = _replica(2), _feed(2)
     applied = Follower(replica, feed).catch_up()
     assert applied == 2 * (1 + 5)
@@ -111,7 +111,7 @@ def test_every_shard_starts_from_a_base_and_goes_on_with_the_next_blocks() -> No
     assert [_value(replica, fid) for fid in (0, 1)] == [8.0, 8.0]
 
 
-def test_after_a_gap_a_shard_starts_over_from_a_base() -> None:
+def test_shard_reloads_a_base_snapshot_after_a_gap() -> None:
     replica, feed = _replica(), _feed()
     follower = Follower(replica, feed)
     follower.catch_up()
@@ -122,7 +122,7 @@ def test_after_a_gap_a_shard_starts_over_from_a_base() -> None:
     assert follower.status().bases_read == 2
 
 
-def test_at_a_new_generation_a_shard_starts_over_from_its_base() -> None:
+def test_shard_reloads_its_base_snapshot_at_a_new_generation() -> None:
     replica, feed = _replica(), _feed()
     follower = Follower(replica, feed)
     follower.catch_up()
@@ -160,7 +160,7 @@ def test_the_thread_survives_errors_and_reports_them() -> None:
 
 
 @pytest.mark.system
-def test_a_shard_that_changes_its_leader_is_no_fault_until_nobody_leads_it() -> None:
+def test_leader_change_is_a_fault_only_if_the_shard_stays_leaderless() -> None:
     reported: list[str | None] = []
     is_reported = threading.Event()
 
@@ -190,7 +190,7 @@ def test_a_woken_follower_applies_a_block_at_once() -> None:
 
 
 @pytest.mark.system
-def test_stopping_cuts_a_long_retry_short() -> None:
+def test_stop_interrupts_a_long_retry_delay() -> None:
     feed = _feed()
     feed.broken = OSError("away")
     follower = Follower(_replica(), feed, delays=RetryDelays(first_s=3600.0, max_s=3600.0))
@@ -199,7 +199,7 @@ def test_stopping_cuts_a_long_retry_short() -> None:
     assert follower.stop(DEADLINE_S)
 
 
-def test_the_waits_between_retries_double_up_to_a_bound() -> None:
+def test_retry_delay_doubles_up_to_a_limit() -> None:
     delays = RetryDelays(first_s=0.1, max_s=1.0)
     assert [delays.after(n) for n in (1, 2, 3, 4, 5, 10_000)] == [0.1, 0.2, 0.4, 0.8, 1.0, 1.0]
 
@@ -229,7 +229,7 @@ def _push(client: RoutingClient, step: int, rng: np.random.Generator) -> None:
 
 
 @pytest.mark.parametrize("max_blocks", [600, 1])
-def test_a_replica_that_follows_reads_what_the_shards_hold(max_blocks: int) -> None:
+def test_following_replica_matches_the_shards(max_blocks: int) -> None:
     """If the logs keep one block each, the replica falls behind and starts over from bases."""
     rng = np.random.default_rng(SEED)
     shards = _shards()

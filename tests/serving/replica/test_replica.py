@@ -59,7 +59,7 @@ def values(of: Replica, *wanted: int) -> list[float]:
     return [float(x) for x in rows[:, 0]]
 
 
-def test_one_that_awaits_news_is_ready_once_current_or_after_a_while() -> None:
+def test_replica_awaiting_catch_up_is_ready_when_current_or_after_a_timeout() -> None:
     for is_current, after_s in ((True, 0.0), (False, 15.0)):
         clock = ManualClock()
         waiting = Replica(MODEL, {TABLE: DictStore}, clock, awaits_catch_up=True)
@@ -73,7 +73,7 @@ def test_one_that_awaits_news_is_ready_once_current_or_after_a_while() -> None:
         assert values(waiting, 1) == [1.0]
 
 
-def test_blocks_in_order_give_their_rows() -> None:
+def test_blocks_applied_in_order_produce_the_expected_rows() -> None:
     r = replica()
     assert r.apply(block(1, {1: 1.0, 2: 2.0}))
     assert r.apply(block(2, {2: 5.0}, removed=[1]))
@@ -88,7 +88,7 @@ def test_a_row_removed_and_written_in_one_epoch_stays() -> None:
     assert values(r, 1) == [2.0]
 
 
-def test_missing_fids_read_as_the_store_says() -> None:
+def test_missing_fids_read_as_the_row_stores_default() -> None:
     r = replica(store=lambda: DictStore(missing=0.25))
     r.apply(block(1, {1: 1.0}))
     assert values(r, 1, 9) == [1.0, 0.25]
@@ -116,7 +116,7 @@ def test_a_replica_is_ready_once_every_shard_and_dense_variable_arrived() -> Non
     assert calls == [True, True]
 
 
-def test_a_dense_variable_keeps_nothing_else_of_its_block_in_memory() -> None:
+def test_dense_variable_does_not_keep_its_block_in_memory() -> None:
     r = replica(dense=["bias"])
     for load in (r.apply, lambda base: r.reshard([[base]])):
         encoded = encode_block(block(1, {1: 1.0}, base=True, dense={"bias": 2.0}))
@@ -138,7 +138,7 @@ def test_rows_come_from_the_shard_that_owns_them() -> None:
     assert r.read({TABLE: fids()}).rows[TABLE].shape == (0, 2)
 
 
-def test_a_missing_block_is_a_gap_and_a_base_closes_it() -> None:
+def test_missing_block_causes_a_gap_that_a_base_snapshot_repairs() -> None:
     r = replica()
     r.apply(block(1, {1: 1.0}))
     with pytest.raises(BlockGapError) as gap:
@@ -150,13 +150,13 @@ def test_a_missing_block_is_a_gap_and_a_base_closes_it() -> None:
     assert r.apply(block(4, {1: 4.0}))
 
 
-def test_the_first_block_must_be_the_first_epoch_or_a_base() -> None:
+def test_first_block_must_be_the_first_epoch_or_a_base_snapshot() -> None:
     with pytest.raises(BlockGapError):
         replica().apply(block(2))
     assert replica().apply(block(7, base=True))
 
 
-def test_a_base_resets_only_its_own_shard() -> None:
+def test_base_snapshot_resets_only_its_own_shard() -> None:
     r = replica(shards=2)
     r.apply(block(1, {2: 2.0}, shard=0, dense={"a": 1.0}))
     r.apply(block(1, {1: 1.0}, shard=1, dense={"b": 1.0}))
@@ -165,7 +165,7 @@ def test_a_base_resets_only_its_own_shard() -> None:
     assert sorted(r.read({}).dense) == ["b"]
 
 
-def test_a_newer_generation_enters_by_its_base_and_an_older_one_never() -> None:
+def test_newer_generation_needs_a_base_snapshot_and_older_ones_are_rejected() -> None:
     r = replica()
     r.apply(block(5, {1: 1.0}, base=True, generation=1))
     with pytest.raises(ForeignBlockError, match="generation 2"):
@@ -185,14 +185,14 @@ def test_a_newer_generation_enters_by_its_base_and_an_older_one_never() -> None:
         (block(1, tables={"nope": delta()}), "table 'nope'"),
     ],
 )
-def test_a_foreign_block_is_rejected_whole(foreign: Block, reason: str) -> None:
+def test_foreign_block_is_rejected_atomically(foreign: Block, reason: str) -> None:
     r = replica()
     with pytest.raises(ForeignBlockError, match=reason):
         r.apply(foreign)
     assert r.cursor(0) is None
 
 
-def test_arrays_that_do_not_fit_are_rejected() -> None:
+def test_mismatched_arrays_are_rejected() -> None:
     with pytest.raises(ShapeError, match=r"float32\[1, 3\], not float32\[1, 2\]"):
         replica().apply(block(1, tables={TABLE: delta({1: 1.0}, width=3)}))
 
@@ -271,7 +271,7 @@ def test_applying_a_block_twice_changes_nothing(
 
 
 @pytest.mark.system
-def test_a_reader_never_sees_half_a_row_while_blocks_are_applied() -> None:
+def test_reader_never_sees_a_torn_row_while_blocks_are_applied() -> None:
     r = replica(store=lambda: TableStore(TableSpec(TABLE, 4, Sgd()), seed=0))
     every = np.arange(5_000, dtype=np.uint64)
 

@@ -100,7 +100,7 @@ def test_readers_see_no_wrong_and_no_missing_row_during_a_reshard(leaders: Leade
         assert_equal(process, leaders)
 
 
-def test_a_changeover_is_retried_until_the_leaders_can_be_read(leaders: Leaders) -> None:
+def test_reshard_switch_is_retried_until_the_leaders_are_readable(leaders: Leaders) -> None:
     coordinator = FakeCoordinator(leaders)
     with running(leaders, coordinator) as process:
         wait_for(process, leaders)
@@ -115,7 +115,7 @@ def test_a_changeover_is_retried_until_the_leaders_can_be_read(leaders: Leaders)
         assert_equal(process, leaders)
 
 
-def test_a_process_starts_with_the_present_number_of_shards(leaders: Leaders) -> None:
+def test_process_starts_with_the_current_shard_count(leaders: Leaders) -> None:
     leaders.reshard(3)
     leaders.tell()
     with running(leaders, FakeCoordinator(leaders)) as process:
@@ -123,7 +123,7 @@ def test_a_process_starts_with_the_present_number_of_shards(leaders: Leaders) ->
         assert_equal(process, leaders)
 
 
-def test_a_half_finished_changeover_can_return_to_the_old_shard_count(leaders: Leaders) -> None:
+def test_half_finished_reshard_can_revert_to_the_old_shard_count(leaders: Leaders) -> None:
     coordinator = FakeCoordinator(leaders)
     with running(leaders, coordinator) as process:
         wait_for(process, leaders)

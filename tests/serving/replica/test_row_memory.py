@@ -28,7 +28,7 @@ from trilith.serving.replica.served_blocks import replica_of
 from trilith.serving.replica.shard_tables import ShardTables
 
 
-def test_an_index_grows_by_30_percent_or_5_after_a_base_snapshot_and_never_shrinks():
+def test_index_grows_by_30_percent_or_5_after_a_snapshot_and_never_shrinks():
     store = TableStore(replace(SPEC, capacity_rows=10_000), seed=0)
 
     def lines():
@@ -42,7 +42,7 @@ def test_an_index_grows_by_30_percent_or_5_after_a_base_snapshot_and_never_shrin
         assert (lines(), store.read(fids(*range(1_001)))[1]) == (lines_for(expected), 1)
 
 
-def test_the_memory_of_a_table_has_room_for_two_spare_rows_and_two_indexes_in_huge_pages():
+def test_table_memory_fits_two_spare_rows_and_two_indexes_in_huge_pages():
     page = 2 << 20
     for rows, pages in ((page // 16 - 2, 1), (page // 16 - 1, 2)):
         arrays = RowMemory.private(rows, 4).arrays

@@ -87,7 +87,7 @@ def some_fids(draw: np.random.Generator) -> U64:
 
 @settings(max_examples=30, deadline=None)
 @given(seed=st.integers(0, 2**32), steps=st.integers(1, 25))
-def test_any_writes_and_removals_read_as_on_the_shard(seed: int, steps: int) -> None:
+def test_row_store_matches_the_shard_after_any_writes_and_removals(seed: int, steps: int) -> None:
     draw = np.random.default_rng(seed)
     store = TableStore(MIXED, seed=5)
     shard = Table(MIXED, seed=5, with_state=False)
@@ -111,7 +111,7 @@ def test_any_writes_and_removals_read_as_on_the_shard(seed: int, steps: int) -> 
         assert missing == expected_missing
 
 
-def test_a_full_store_rejects_new_rows_and_still_takes_known_ones() -> None:
+def test_full_store_rejects_new_rows_but_updates_existing_rows() -> None:
     store = TableStore(MIXED, seed=5)
     fids = np.arange(501, dtype=np.uint64)
     weights = np.ones((501, 3), dtype=np.float32)
@@ -123,7 +123,7 @@ def test_a_full_store_rejects_new_rows_and_still_takes_known_ones() -> None:
 
 
 @pytest.mark.system
-def test_a_row_that_is_read_while_it_is_written_is_of_one_write() -> None:
+def test_row_reads_are_atomic_under_concurrent_writes() -> None:
     """All columns of a row are the number of its write; the index grows meanwhile."""
     spec = TableSpec("rows", 33, Sgd(), capacity_rows=100_000)
     store = TableStore(spec, seed=0)

@@ -63,7 +63,7 @@ def served_bytes(replica: Replica) -> dict[str, object]:
         (RowwiseAdaGrad(), False, "float32"),
     ],
 )
-def test_a_replica_serves_the_same_bytes_from_selections_as_from_whole_blocks(
+def test_replica_serves_identical_bytes_from_selections_and_whole_blocks(
     optimizer: Optimizer, explores: bool, served_as: ServedAs, buckets: BucketRange | None
 ) -> None:
     """Rows expire and are admitted. Blocks come singly, merged, as a base, or alternately from the store."""
@@ -103,7 +103,7 @@ def test_a_selection_has_every_table_that_a_replica_holds() -> None:
     assert {table.name for table in spec.tables} - stores_of([spec]).keys() == {events.name}
 
 
-def test_a_selected_block_has_nothing_else() -> None:
+def test_selected_block_contains_only_the_selected_data() -> None:
     shard = Shard(ShardSpec("m", TABLES, DENSE))
     push([shard], 0)
     block = shard.seal(0)
@@ -136,7 +136,7 @@ def test_equal_selections_of_the_newest_blocks_are_computed_once() -> None:
     assert encoded(blocks[-1], Part(1, 2).buckets) != first[-1]
 
 
-def test_requests_for_whole_blocks_have_the_bytes_of_earlier_releases() -> None:
+def test_whole_block_requests_are_encoded_as_in_earlier_releases() -> None:
     read = bytes.fromhex("544e0105080000000000000000000000950001c0920000001b0f9494b640365c")
     base = bytes.fromhex("544e0106040000000000000000000000930001c0000000007bdf81b1ab562ac0")
     assert messages.read_request(TargetShard(0, 1), Cursor(0, 0), 0) == read

@@ -86,7 +86,7 @@ def test_a_newer_base_snapshot_is_loaded_if_no_block_leads_to_it(scheduler, repl
         assert served(replica) == epoch
 
 
-def test_a_hold_loads_its_checkpoint_once_and_no_update(scheduler, replica):
+def test_hold_loads_its_checkpoint_once_and_applies_no_updates(scheduler, replica):
     stored = Stored(scheduler)
     replication, stored.epoch = StoreReplication(replica, stored), 5
     replication.catch_up()
@@ -132,7 +132,7 @@ def test_a_store_is_polled_every_second_and_less_often_while_it_fails(scheduler,
         ),
     ],
 )
-def test_a_follower_backs_off_and_excuses_a_moved_leader_for_ten_seconds(
+def test_follower_backs_off_and_tolerates_a_leader_change_for_ten_seconds(
     scheduler, replica, error, delays_s, failures
 ):
     stored = Stored(scheduler)
@@ -168,7 +168,7 @@ def test_a_follower_backs_off_and_excuses_a_moved_leader_for_ten_seconds(
         (True, "3 shard(s)", [0.2] * 57),
     ],
 )
-def test_a_changeover_logs_its_fault_once_and_retries_until_it_is_cancelled(
+def test_reshard_switch_logs_its_fault_once_and_retries_until_canceled(
     scheduler, from_leaders, what, delays_s
 ):
     stored = Stored(scheduler)
@@ -212,7 +212,7 @@ class Leaders:
         self.scheduler.sleep(0.1)
 
 
-def test_a_replica_follows_only_newer_routing_tables_and_none_after_it_has_stopped(
+def test_replica_accepts_only_newer_routing_tables_and_none_after_stopping(
     scheduler, replica, monkeypatch
 ):
     leaders = Leaders(scheduler, replica, monkeypatch)
@@ -234,7 +234,7 @@ def test_a_replica_follows_only_newer_routing_tables_and_none_after_it_has_stopp
 
 
 @pytest.mark.parametrize("has_checkpoints", [True, False])
-def test_a_hold_serves_its_checkpoint_if_there_is_a_store_and_otherwise_only_pauses(
+def test_hold_serves_its_checkpoint_or_only_pauses_if_there_is_no_store(
     scheduler, replica, monkeypatch, has_checkpoints
 ):
     leaders, at = (
@@ -275,7 +275,7 @@ def test_a_replica_that_starts_during_a_pause_gets_no_updates(scheduler, replica
     assert (leaders.feeds[0].began_paused, leaders.feeds[0].resume.called) == (True, False)
 
 
-def test_a_changeover_continues_with_new_leaders_and_starts_again_with_a_new_shard_count(
+def test_reshard_switch_survives_new_leaders_and_restarts_on_a_new_shard_count(
     scheduler, replica, monkeypatch
 ):
     leaders = Leaders(scheduler, replica, monkeypatch)
@@ -387,7 +387,7 @@ def test_an_unexpected_error_of_a_store_is_reported_with_its_type(scheduler, rep
     assert (replication.fault, logger.exception.call_count) == ("KeyError('odd')", 1)
 
 
-def test_a_replica_takes_the_shard_count_of_the_store(replica):
+def test_replica_adopts_the_shard_count_of_the_store(replica):
     stored = Mock(**{"shards.return_value": 2, "read.return_value": []})
     stored.base.side_effect = lambda shard, shards, beyond=None: (
         None if beyond or shards != 2 else [block(1, shard=shard, base=True)]
@@ -400,9 +400,7 @@ def test_a_replica_takes_the_shard_count_of_the_store(replica):
     assert replica.follows(2)
 
 
-def test_a_base_snapshot_is_not_loaded_again_while_blocks_lead_on_or_nothing_is_new(
-    scheduler, replica
-):
+def test_base_snapshot_is_not_reloaded_if_blocks_suffice_or_nothing_is_new(scheduler, replica):
     stored = Stored(scheduler)
     replication = StoreReplication(replica, stored)
     replication.catch_up()

@@ -78,7 +78,7 @@ def expect_answers_and_a_warning(world: World, caplog: pytest.LogCaptureFixture)
 
 
 @pytest.mark.parametrize("change", CHANGES)
-def test_predictions_are_answered_though_private_functions_changed(
+def test_predictions_work_if_private_grpc_functions_change(
     world: World, change: str, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     there = {**vars(_server), **CHANGES[change]}
@@ -87,21 +87,21 @@ def test_predictions_are_answered_though_private_functions_changed(
     expect_answers_and_a_warning(world, caplog)
 
 
-def test_predictions_are_answered_though_private_modules_moved(
+def test_predictions_work_if_private_grpc_modules_move(
     world: World, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setattr(grpc_private, "_server", grpc_private._imported("grpc._moved"))
     expect_answers_and_a_warning(world, caplog)
 
 
-def test_predictions_are_answered_though_grpc_hands_calls_over_in_another_way(
+def test_predictions_work_if_grpc_dispatches_calls_differently(
     world: World, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setattr(_server, "_handle_stream_unary", hand_over_one_function)
     expect_answers_and_a_warning(world, caplog)
 
 
-def test_this_grpc_is_known(
+def test_private_api_works_with_the_installed_grpc(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setattr(grpc_private, "_TIMEOUT_S", 60.0)

@@ -163,7 +163,7 @@ REQUESTS: dict[str, tuple[str, Callable[[], Any]]] = {
 
 
 @pytest.mark.parametrize("spec", [SPEC, PLAIN], ids=["ordinary way", "direct way"])
-def test_answers_rejections_and_counts_are_the_same_by_grpc_and_without(
+def test_responses_rejections_and_counts_match_with_and_without_grpc(
     spec: FeatureSpec, world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(
@@ -184,7 +184,7 @@ def test_answers_rejections_and_counts_are_the_same_by_grpc_and_without(
     assert seen == {"OK", "NOT_FOUND", "INVALID_ARGUMENT", "INTERNAL"}
 
 
-def test_what_was_shown_is_written_whoever_carried_it(world: World) -> None:
+def test_impressions_are_logged_for_every_transport(world: World) -> None:
     written: list[pa.RecordBatch] = []
     with both_ways(world, sink=ImpressionSink(ImpressionSettings(), written.append)) as both:
         for ask in (both.by_grpc, both.without):
@@ -197,7 +197,7 @@ def test_what_was_shown_is_written_whoever_carried_it(world: World) -> None:
     assert {row["model_name"] for row in rows} == {MODEL, CANDIDATE}
 
 
-def test_a_model_that_is_not_there_yet_is_unavailable_whoever_asks() -> None:
+def test_unloaded_model_is_unavailable_on_every_transport() -> None:
     world = make_world(ready=False)
     with world.server() as server, grpc.insecure_channel(server.target) as channel:
         both, request = Both(server, channel), named_request(CONTEXT, TWO)
@@ -206,7 +206,7 @@ def test_a_model_that_is_not_there_yet_is_unavailable_whoever_asks() -> None:
         assert found[0] == "UNAVAILABLE"
 
 
-def test_nothing_is_computed_for_a_caller_that_has_gone_or_has_no_time(world: World) -> None:
+def test_canceled_or_expired_calls_are_not_computed(world: World) -> None:
     server = world.server()
     model, request = server.router.decode(named_request(CONTEXT, TWO).SerializeToString())
     with pytest.raises(TooLateError, match="before the response was ready"):

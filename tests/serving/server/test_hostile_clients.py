@@ -92,9 +92,7 @@ def predict_until_answered(channel: Any) -> None:
 
 
 @pytest.mark.parametrize("body", UNDECODABLE)
-def test_a_request_that_cannot_be_decoded_is_the_callers_fault(
-    server: PredictServer, body: bytes
-) -> None:
+def test_undecodable_request_is_a_client_error(server: PredictServer, body: bytes) -> None:
     with raw_channel(server) as channel, pytest.raises(grpc.RpcError) as rejected:
         channel.unary_unary(PREDICT)(body, timeout=DEADLINE_S)
     assert rejected.value.code() is grpc.StatusCode.INVALID_ARGUMENT
@@ -105,7 +103,7 @@ def test_a_request_that_cannot_be_decoded_is_the_callers_fault(
 
 
 @pytest.mark.usefixtures("either_way")
-def test_requests_that_cannot_be_decoded_cost_one_line_in_the_log_and_no_memory(
+def test_undecodable_requests_log_one_line_and_leak_no_memory(
     server: PredictServer, caplog: pytest.LogCaptureFixture
 ) -> None:
     statm = Path("/proc/self/statm")
@@ -138,21 +136,21 @@ def test_requests_that_cannot_be_decoded_cost_one_line_in_the_log_and_no_memory(
 
 
 @pytest.mark.usefixtures("either_way")
-def test_idle_streams_take_no_thread_of_predictions(world: World) -> None:
+def test_idle_streams_do_not_occupy_prediction_threads(world: World) -> None:
     config = ServingConfig(threads=2, max_concurrent_requests=4)
     with world.server(config) as server, unfinished(server, REFLECT, 50) as (channel, _):
         predict_until_answered(channel)
 
 
 @pytest.mark.usefixtures("either_way")
-def test_requests_that_do_not_become_whole_stop_nobody(world: World) -> None:
+def test_incomplete_requests_do_not_block_other_clients(world: World) -> None:
     config = ServingConfig(threads=2, max_concurrent_requests=4)
     with world.server(config) as server, unfinished(server, PREDICT, 50) as (channel, _):
         predict_until_answered(channel)
 
 
 @pytest.mark.usefixtures("either_way")
-def test_a_call_without_a_request_is_the_callers_fault(server: PredictServer) -> None:
+def test_call_without_a_request_is_a_client_error(server: PredictServer) -> None:
     with raw_channel(server) as channel:
         call = channel.stream_stream(PREDICT)(iter(()), timeout=DEADLINE_S)
         assert call.code() is grpc.StatusCode.INVALID_ARGUMENT
@@ -160,9 +158,7 @@ def test_a_call_without_a_request_is_the_callers_fault(server: PredictServer) ->
 
 
 @pytest.mark.usefixtures("either_way")
-def test_requests_in_flight_have_no_more_than_so_many_bytes(
-    world: World, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_in_flight_request_bytes_are_bounded(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(grpc_server, "_LARGEST_AT_ONCE", 2)
     with (
         world.server(ServingConfig(max_message_bytes=1_000)) as server,
@@ -181,13 +177,13 @@ def test_requests_in_flight_have_no_more_than_so_many_bytes(
 
 
 @pytest.mark.usefixtures("either_way")
-def test_a_request_that_does_not_become_whole_is_ended(world: World) -> None:
+def test_incomplete_request_times_out(world: World) -> None:
     with world.server() as server, unfinished(server, PREDICT, 100) as (_, calls):
         # Where many are awaited, each has a second.
         assert calls[0].code() is grpc.StatusCode.CANCELLED
 
 
-def test_a_small_message_that_unpacks_to_a_large_one_is_rejected(server: PredictServer) -> None:
+def test_decompression_bomb_is_rejected(server: PredictServer) -> None:
     with raw_channel(server) as channel, pytest.raises(grpc.RpcError) as rejected:
         channel.unary_unary(PREDICT)(
             bytes(64 << 20), timeout=DEADLINE_S, compression=grpc.Compression.Gzip
@@ -196,7 +192,7 @@ def test_a_small_message_that_unpacks_to_a_large_one_is_rejected(server: Predict
 
 
 @pytest.mark.usefixtures("either_way")
-def test_a_server_that_is_behind_rejects_predictions_at_once_and_nothing_else(
+def test_overloaded_server_immediately_rejects_only_predictions(
     server: PredictServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     with raw_channel(server) as channel:
@@ -211,7 +207,7 @@ def test_a_server_that_is_behind_rejects_predictions_at_once_and_nothing_else(
         predict_until_answered(channel)
 
 
-def test_a_connection_that_floods_a_server_that_is_behind_is_rejected_without_a_call(
+def test_connection_flooding_an_overloaded_server_is_rejected_before_dispatch(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     config = ServingConfig(max_concurrent_requests=64)
@@ -236,7 +232,7 @@ def test_a_connection_that_floods_a_server_that_is_behind_is_rejected_without_a_
         predict_until_answered(channel)
 
 
-def test_connections_beyond_a_bound_are_closed(
+def test_connections_beyond_the_limit_are_closed(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(grpc_server, "max_connections", lambda: 8)

@@ -50,13 +50,13 @@ def heard(connection: socket.socket) -> bytes:
 
 
 @pytest.mark.parametrize("said", UNFINISHED.values(), ids=UNFINISHED)
-def test_requests_that_do_not_become_whole_stop_nobody(said: bytes) -> None:
+def test_incomplete_requests_do_not_block_other_clients(said: bytes) -> None:
     limits = {"threads": 1, "max_concurrent_requests": 101 if said.startswith(WHOLE) else 1}
     with served(**limits) as (server, web), connections(server, said, 100):
         assert web.ask("/v1/predict", USUAL).status == 200
 
 
-def test_a_request_that_does_not_become_whole_is_ended(monkeypatch) -> None:
+def test_incomplete_request_times_out(monkeypatch) -> None:
     monkeypatch.setattr(http_connections, "BODY_S", 0.05)
     with served() as (server, _), ExitStack() as stack:
         waiting = [
@@ -79,7 +79,7 @@ def test_a_request_that_does_not_become_whole_is_ended(monkeypatch) -> None:
     ],
     ids=range(8),
 )
-def test_what_is_not_http_is_the_callers_fault_and_costs_no_line_in_the_log(said, caplog) -> None:
+def test_non_http_input_is_a_client_error_and_is_not_logged(said, caplog) -> None:
     caplog.set_level(logging.WARNING)
     with served() as (server, web), connections(server, said) as [connection]:
         assert heard(connection).split()[1] in (b"400", b"404")
@@ -87,7 +87,7 @@ def test_what_is_not_http_is_the_callers_fault_and_costs_no_line_in_the_log(said
     assert caplog.text == ""
 
 
-def test_callers_that_hang_up_cost_no_line_in_the_log(caplog) -> None:
+def test_client_disconnects_are_not_logged(caplog) -> None:
     caplog.set_level(logging.WARNING)
     with served() as (server, web):
         for said in (WHOLE, *UNFINISHED.values()):
@@ -100,7 +100,7 @@ def test_callers_that_hang_up_cost_no_line_in_the_log(caplog) -> None:
     assert caplog.text == ""
 
 
-def test_a_request_that_is_too_large_is_rejected_whether_or_not_it_says_so() -> None:
+def test_oversized_request_is_rejected_with_or_without_content_length() -> None:
     chunked = HEAD + b"Transfer-Encoding: chunked\r\n\r\n" + b"400\r\n%b\r\n" % (b" " * 1_024) * 2
     with served(max_message_bytes=2_000) as (server, web):
         assert web.ask("/v1/predict", b" " * 3_000_000).error[:2] == (413, "RESOURCE_EXHAUSTED")
@@ -109,13 +109,13 @@ def test_a_request_that_is_too_large_is_rejected_whether_or_not_it_says_so() -> 
                 assert connection.recv(1_000).startswith(b"HTTP/1.1 413")
 
 
-def test_a_small_body_that_unpacks_to_a_large_one_is_rejected() -> None:
+def test_decompression_bomb_is_rejected() -> None:
     with served() as (_, web):
         bomb = gzip.compress(b" " * 10_000_000)
         assert web.ask("/v1/predict", bomb, Content_Encoding="gzip").status == 415
 
 
-def test_who_asks_before_it_sends_a_body_is_told_to() -> None:
+def test_expect_100_continue_is_honored() -> None:
     requesting = HEAD + b"Expect: 100-continue\r\nContent-Length: %d\r\n\r\n" % len(BODY)
     with served() as (server, _), connections(server, requesting) as [connection]:
         assert connection.recv(1_000) == b"HTTP/1.1 100 Continue\r\n\r\n"
@@ -123,7 +123,7 @@ def test_who_asks_before_it_sends_a_body_is_told_to() -> None:
         assert connection.recv(1_000).startswith(b"HTTP/1.1 200")
 
 
-def test_bodies_in_flight_have_no_more_than_so_many_bytes(monkeypatch) -> None:
+def test_in_flight_body_bytes_are_bounded(monkeypatch) -> None:
     monkeypatch.setattr(http_intake, "_LARGEST_AT_ONCE", 1)
     monkeypatch.setattr(http_connections, "BODY_S", 10 * DEADLINE_S)
     large = BODY.ljust(70_000)
@@ -135,7 +135,7 @@ def test_bodies_in_flight_have_no_more_than_so_many_bytes(monkeypatch) -> None:
         until(lambda: web.ask("/v1/predict", large).status == 200)
 
 
-def test_connections_beyond_a_bound_end_the_oldest(monkeypatch) -> None:
+def test_oldest_connection_is_closed_when_the_limit_is_exceeded(monkeypatch) -> None:
     monkeypatch.setattr(http_server, "max_connections", lambda: 8)
     monkeypatch.setattr(http_connections, "BODY_S", 10 * DEADLINE_S)
     with served() as (server, web), connections(server, HEAD, 20) as found:
@@ -143,7 +143,7 @@ def test_connections_beyond_a_bound_end_the_oldest(monkeypatch) -> None:
         assert [heard(connection) for connection in found[:12]] == [b""] * 12
 
 
-def test_who_sends_requests_and_takes_no_answers_is_read_no_further() -> None:
+def test_client_that_reads_no_responses_gets_backpressure() -> None:
     many = b"GET /openapi.json HTTP/1.1\r\nHost: x\r\n\r\n" * 2_000
     with served(grace_s=0.0) as (server, web), connections(server, b"") as [connection]:
         connection.settimeout(0.5)

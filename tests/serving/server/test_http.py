@@ -86,7 +86,7 @@ _ALIKE = st.fixed_dictionaries({"item_id": st.integers(0, 60), "price": st.sampl
 
 @settings(max_examples=300)
 @given(_IDS, st.lists(_CANDIDATES, min_size=1, max_size=4) | st.lists(_ALIKE, min_size=1))
-def test_the_same_values_get_the_same_probabilities_as_over_grpc(both, user, candidates) -> None:
+def test_http_and_grpc_return_the_same_probabilities(both, user, candidates) -> None:
     web, client = both
     context = {"user_id": user, "position": 1}
     wanted = client.predict(context, candidates, event_ts_us=NOW_US)
@@ -108,7 +108,7 @@ def test_the_same_values_get_the_same_probabilities_as_over_grpc(both, user, can
         (CONTEXT, []),
     ],
 )
-def test_a_wrong_request_is_told_what_grpc_tells_it(both, context, candidates) -> None:
+def test_invalid_request_gets_the_same_error_as_over_grpc(both, context, candidates) -> None:
     web, client = both
     with pytest.raises(RequestRefusedError) as rejected:
         client.predict(context, candidates)
@@ -144,18 +144,18 @@ def test_a_wrong_request_is_told_what_grpc_tells_it(both, context, candidates) -
     ],
     ids=lambda value: value if isinstance(value, str) else "",
 )
-def test_what_is_no_request_is_told_why(both, body, reported) -> None:
+def test_malformed_request_is_rejected_with_a_reason(both, body, reported) -> None:
     status, code, message = both[0].ask("/v1/predict", body).error
     assert (status, code) == (400, "INVALID_ARGUMENT")
     assert reported in message
 
 
-def test_what_php_and_windows_make_of_json_is_taken(both) -> None:
+def test_json_with_a_bom_and_an_empty_array_as_context_is_accepted(both) -> None:
     body = b'\xef\xbb\xbf{"context": [], "candidates": [{"position": 1, "item_id": 1}]}'
     assert both[0].ask("/v1/predict", body).status == 200
 
 
-def test_a_request_that_explores_is_shown_what_grpc_shows(both) -> None:
+def test_exploration_returns_the_same_slate_as_over_grpc(both) -> None:
     web, client = both
     candidates = [{"item_id": item} for item in range(9)]
     explore = Explore(EpsilonGreedy(0.5), 3)
@@ -166,7 +166,7 @@ def test_a_request_that_explores_is_shown_what_grpc_shows(both) -> None:
     assert [choice["candidate"] for choice in choices] == wanted.candidates.tolist()
 
 
-def test_the_model_tells_its_features(both) -> None:
+def test_model_endpoint_lists_the_features(both) -> None:
     web, _ = both
     features = {feature["name"]: feature for feature in web.ask("/v1/model").body["features"]}
     assert features["position"]["required"]
@@ -175,22 +175,22 @@ def test_the_model_tells_its_features(both) -> None:
     assert "no parameter 'name'" in web.ask("/v1/model?name=other").error[2]
 
 
-def test_another_path_or_verb_is_told_those_there_are(both) -> None:
+def test_unknown_path_or_method_error_lists_the_valid_ones(both) -> None:
     web, _ = both
     assert "POST /v1/predict" in web.unchecked("/predict").error[2]
     response = web.unchecked("/v1/predict")
     assert (response.status, response.headers["Allow"]) == (405, "POST")
 
 
-def test_the_document_is_openapi(both) -> None:
+def test_api_document_is_valid_openapi(both) -> None:
     validate(both[0].document)
 
 
-def test_every_number_of_the_document_has_64_bits(both) -> None:
+def test_all_numbers_in_the_openapi_document_are_64_bit(both) -> None:
     assert set(number_formats(both[0].document["components"])) == {"int64", "double"}
 
 
-def test_a_web_page_may_call_only_a_service_with_tokens(both) -> None:
+def test_cross_origin_calls_require_a_service_with_tokens(both) -> None:
     page = {"Origin": "https://shop.test"}
     preflight = {**page, "Access_Control_Request_Method": "POST"}
     denied = both[0].unchecked("/v1/predict", verb="OPTIONS", **preflight)
@@ -248,7 +248,7 @@ def test_a_server_has_no_port_until_it_listens() -> None:
     assert HttpServer((), SystemClock()).port is None
 
 
-def test_it_lives_before_it_is_ready_and_answers_after_it_is_withdrawn() -> None:
+def test_server_is_live_before_ready_and_still_responds_while_draining() -> None:
     world = make_world(ready=False)
     with served(world) as (server, web):
         assert (web.ask("/healthz").status, web.ask("/readyz").status) == (200, 503)
@@ -262,9 +262,7 @@ def test_it_lives_before_it_is_ready_and_answers_after_it_is_withdrawn() -> None
     assert web.status("/healthz") is None
 
 
-def test_a_stop_finishes_the_call_in_flight_and_waits_for_no_idle_client(
-    world, monkeypatch
-) -> None:
+def test_stop_finishes_in_flight_calls_without_waiting_for_idle_clients(world, monkeypatch) -> None:
     with (
         served(world, grace_s=10 * DEADLINE_S) as (server, web),
         closing(web.connect()) as idle,
@@ -280,9 +278,7 @@ def test_a_stop_finishes_the_call_in_flight_and_waits_for_no_idle_client(
         assert stopped.result(DEADLINE_S)
 
 
-def test_calls_beyond_the_limit_are_rejected_and_health_is_told_all_the_same(
-    world, monkeypatch
-) -> None:
+def test_calls_beyond_the_limit_are_rejected_but_health_checks_succeed(world, monkeypatch) -> None:
     with served(world, max_concurrent_requests=1) as (server, web), ThreadPoolExecutor() as threads:
         with held_up(world, monkeypatch) as begun:
             first = threads.submit(web.unchecked, "/v1/predict", USUAL)
@@ -306,7 +302,7 @@ def test_nothing_is_computed_after_the_deadline(both) -> None:
     )
 
 
-def test_a_defect_is_an_incident_in_the_log(world, monkeypatch, caplog) -> None:
+def test_internal_error_is_logged_as_an_incident(world, monkeypatch, caplog) -> None:
     with served(world) as (server, web):
         monkeypatch.setattr(server.router, "decode", lambda _: 1 / 0)
         status, _, message = web.ask("/v1/predict", USUAL).error
@@ -314,7 +310,7 @@ def test_a_defect_is_an_incident_in_the_log(world, monkeypatch, caplog) -> None:
     assert message.split()[-1] in caplog.text
 
 
-def test_a_token_is_asked_for_and_its_calls_count_together_with_those_of_grpc() -> None:
+def test_token_is_required_and_shares_its_rate_limit_with_grpc() -> None:
     with served(tokens=(TokenSource("a-shop-token", calls_per_s=0.001),)) as (server, web):
         assert web.ask("/readyz").status == 200
         assert web.ask("/v1/model").error == (
@@ -330,7 +326,7 @@ def test_a_token_is_asked_for_and_its_calls_count_together_with_those_of_grpc() 
             client.predict(CONTEXT, TWO)
 
 
-def test_tls_asks_for_the_clients_certificate_and_takes_a_renewed_one_of_its_own(tmp_path) -> None:
+def test_tls_requires_a_client_certificate_and_reloads_the_server_certificate(tmp_path) -> None:
     authority = Authority(tmp_path)
     tls = Tls(*authority.sign("server", host="first.test"), authority.cert)
     context = ssl.create_default_context(cafile=authority.cert)
@@ -350,12 +346,12 @@ def test_tls_asks_for_the_clients_certificate_and_takes_a_renewed_one_of_its_own
         assert shown() == "second.test"
 
 
-def test_a_port_that_other_machines_reach_needs_tokens() -> None:
+def test_non_loopback_port_requires_tokens() -> None:
     with pytest.raises(ConfigError, match="without authentication"):
         ServingConfig(http_host="0.0.0.0", http_port=8080)  # noqa: S104  # nothing listens
 
 
-def test_a_port_that_is_taken_is_named(world) -> None:
+def test_port_in_use_is_reported(world) -> None:
     with served() as (first, _):
         second = world.server(replace(WITH_HTTP, http_port=first.http_port))
         with pytest.raises(ServerStartError, match=r"HTTP address .* in use"):
@@ -363,7 +359,7 @@ def test_a_port_that_is_taken_is_named(world) -> None:
         second.stop(0)
 
 
-def test_a_slate_has_each_item_once() -> None:
+def test_slate_has_no_duplicate_items() -> None:
     world = make_world()
     predictor = Predictor(replace(SPEC, item="item"), make_model, world.replica, world.clock)
     candidates = [{"item_id": item} for item in (1, "1", 2, 1)]

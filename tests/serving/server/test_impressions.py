@@ -51,7 +51,7 @@ def ask(
     return [row for batch in written for row in batch.to_pylist()], answers, server
 
 
-def test_each_candidate_that_was_shown_is_a_record_best_first() -> None:
+def test_each_shown_candidate_is_logged_in_rank_order() -> None:
     rows, [first, second], _ = ask(
         ImpressionSettings(item="item_id", top=2), [("a", [1, 2, 3]), ("b", [4])]
     )
@@ -69,13 +69,13 @@ def test_each_candidate_that_was_shown_is_a_record_best_first() -> None:
     assert {row["propensity"] for row in rows} == {1.0}
 
 
-def test_a_request_without_an_id_gets_one() -> None:
+def test_request_id_is_generated_if_missing() -> None:
     [row], [response], _ = ask(ImpressionSettings(), [("", [1])])
     assert row["request_id"] == response.request_id != ""
     assert row["item"] == 0
 
 
-def test_the_sample_depends_on_the_request_alone() -> None:
+def test_impression_sampling_depends_only_on_the_request() -> None:
     requests = [(str(number), [1, 2]) for number in range(200)]
     rows, _, _ = ask(ImpressionSettings(sample=0.5), requests)
     again, _, _ = ask(ImpressionSettings(sample=0.5), requests)
@@ -85,7 +85,7 @@ def test_the_sample_depends_on_the_request_alone() -> None:
     assert len(rows) == 2 * len(chosen)
 
 
-def test_a_stream_that_cannot_be_written_costs_no_answer_and_is_counted() -> None:
+def test_impression_write_failure_is_counted_and_fails_no_request() -> None:
     called = threading.Event()
 
     def fail(records: pa.RecordBatch) -> None:
@@ -129,7 +129,7 @@ def test_a_full_disk_is_retried_within_the_queue_limit_and_logged_once(monkeypat
 
 
 @pytest.mark.parametrize(("error", "attempts"), [(FULL, 3), (RecordsError("too wide"), 1)])
-def test_a_write_is_given_up_at_its_deadline_or_if_it_cannot_succeed(
+def test_write_is_abandoned_at_its_deadline_or_on_a_permanent_error(
     monkeypatch, error, attempts
 ) -> None:
     monkeypatch.setattr(impressions, "_AGAIN_S", 0.001)
@@ -153,7 +153,7 @@ def test_a_write_is_given_up_at_its_deadline_or_if_it_cannot_succeed(
 @pytest.mark.parametrize(
     ("error", "raised"), [(FULL, OSError), (RecordsError("wide"), ServingError)]
 )
-def test_a_serving_process_learns_whether_to_retry(error, raised) -> None:
+def test_write_errors_tell_the_serving_process_whether_to_retry(error, raised) -> None:
     def append(records: pa.RecordBatch) -> None:
         raise error
 
@@ -166,7 +166,7 @@ def test_a_serving_process_learns_whether_to_retry(error, raised) -> None:
     parent.join()
 
 
-def test_a_long_text_that_would_be_written_with_each_candidate_is_dropped_and_counted() -> None:
+def test_long_string_repeated_per_candidate_is_dropped_and_counted() -> None:
     world, written = make_world(), list[pa.RecordBatch]()
     sink = ImpressionSink(ImpressionSettings(), written.append)
     with (

@@ -31,7 +31,7 @@ def outcome(decode, body):
 
 
 @given(st.dictionaries(NAMES, VALUES, min_size=1, max_size=3), st.data())
-def test_earlier_requests_change_nothing(usual, data) -> None:
+def test_decoding_does_not_depend_on_earlier_requests(usual, data) -> None:
     decode = PredictDecoder(3)
     for _ in range(2):
         outcome(decode, body_of([usual]))

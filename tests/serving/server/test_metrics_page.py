@@ -16,7 +16,7 @@ DEADLINE_S = 60.0
 
 
 @pytest.mark.system
-def test_connections_that_say_nothing_keep_nobody_from_the_page() -> None:
+def test_idle_connections_do_not_block_the_metrics_page() -> None:
     registry = CollectorRegistry()
     Gauge("other", "Of a test.", registry=registry)
     Counter("seen", "Of a test.", registry=registry).inc()

@@ -96,7 +96,7 @@ def both(world: World) -> Iterator[Both]:
         yield Both(server, client, other, expected)
 
 
-def test_a_request_is_answered_by_the_model_that_it_names(both: Both) -> None:
+def test_request_is_routed_to_the_named_model(both: Both) -> None:
     client = both.client
     for requested, name in (
         ("", MODEL),
@@ -117,7 +117,7 @@ def test_a_request_is_answered_by_the_model_that_it_names(both: Both) -> None:
     ]
 
 
-def test_gauges_tell_of_the_model_that_answers(both: Both) -> None:
+def test_gauges_describe_the_serving_model(both: Both) -> None:
     def newest_event_s() -> float | None:
         name = "trilith_replica_newest_event_timestamp_seconds"
         return both.server.metrics.registry.get_sample_value(name)
@@ -132,7 +132,7 @@ def test_gauges_tell_of_the_model_that_answers(both: Both) -> None:
     assert newest_event_s() == own_s
 
 
-def test_a_name_comes_before_a_label(world: World) -> None:
+def test_model_name_takes_precedence_over_a_label(world: World) -> None:
     """A model that was called so when it was one may be the live one by now."""
     with (
         PredictServer(world.predictor, world.clock) as server,
@@ -142,7 +142,7 @@ def test_a_name_comes_before_a_label(world: World) -> None:
         assert client.predict(CONTEXT, TWO, model="candidate").model == "candidate"
 
 
-def test_requests_are_split_and_impressions_say_who_answered(world: World) -> None:
+def test_traffic_is_split_and_impressions_record_the_serving_model(world: World) -> None:
     written: list[pa.RecordBatch] = []
     sink = ImpressionSink(ImpressionSettings(), written.append)
     split = TrafficSplit(MODEL, {CANDIDATE: 0.3})
@@ -161,7 +161,7 @@ def test_requests_are_split_and_impressions_say_who_answered(world: World) -> No
     assert sum(server.metrics.answers_by_model().values()) == 60
 
 
-def test_impressions_have_what_every_model_reads(world: World) -> None:
+def test_impressions_include_the_features_of_every_model(world: World) -> None:
     """Whoever learns from them does so for all models, whichever answered."""
     region = Categorical("user", "region", 1)
     spec = FeatureSpec((region, *SPEC.features[1:]))

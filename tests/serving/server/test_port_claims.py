@@ -30,7 +30,7 @@ def ports_of(config: ServingConfig) -> tuple[int, int | None, bool]:
     return config.port, config.http_port, config.shares_port
 
 
-def test_each_run_gets_the_ports_of_the_one_before_and_another_job_none(held) -> None:
+def test_ports_are_reused_across_runs_of_a_job_but_not_by_other_jobs(held) -> None:
     config = ServingConfig(port=free_port(), http_port=free_port())
     before = held.enter_context(ExitStack())
     for _ in range(3):
@@ -45,14 +45,14 @@ def test_each_run_gets_the_ports_of_the_one_before_and_another_job_none(held) ->
     assert shared_within("b", config, held).port == config.port
 
 
-def test_a_port_that_a_stranger_would_share_is_not_taken_nor_kept_from_others(held) -> None:
+def test_port_used_by_an_unrelated_process_is_neither_shared_nor_claimed(held) -> None:
     config = ServingConfig(port=free_port(), http_port=free_port())
     listen(ServingConfig(port=config.http_port), held)
     assert ports_of(shared_within("a", config, held)) == (0, 0, False)
     assert shared_within("b", ServingConfig(port=config.port), held).port == config.port
 
 
-def test_the_processes_of_another_replica_neither_join_a_shared_port_nor_are_joined(held) -> None:
+def test_processes_of_different_replicas_never_share_a_port(held) -> None:
     config = shared_within("a", ServingConfig(port=free_port()), held)
     listen(config, held)
     with pytest.raises(PortUnavailableError, match="another replica is serving there"):

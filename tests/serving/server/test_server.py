@@ -86,7 +86,7 @@ def test_a_request_over_the_size_limit_is_rejected(world: World) -> None:
         assert client.predict(CONTEXT, [{"title": "w"}]).probabilities.shape == (1,)
 
 
-def test_health_is_serving_from_ready_to_stop() -> None:
+def test_health_status_is_serving_from_ready_until_stop() -> None:
     world = make_world(ready=False)
     server = world.server()
     server.start()
@@ -160,7 +160,7 @@ class BlockingPredictor(Predictor):
         return super().predict(query, wanted)
 
 
-def test_a_stop_lets_calls_in_flight_finish_and_takes_no_more(world: World) -> None:
+def test_stop_finishes_in_flight_calls_and_rejects_new_calls(world: World) -> None:
     predictor = BlockingPredictor(world)
     server = PredictServer(predictor, world.clock)
     server.start()
@@ -238,7 +238,7 @@ def test_too_many_calls_at_once_are_rejected(world: World) -> None:
 
 
 @pytest.mark.parametrize("hedge_after_s", [None, 0.5])
-def test_a_client_asks_another_server_where_one_has_no_room(
+def test_client_retries_on_another_server_if_one_is_overloaded(
     world: World, hedge_after_s: float | None
 ) -> None:
     predictor = BlockingPredictor(world)
@@ -310,7 +310,7 @@ def test_with_a_certificate_the_channel_is_encrypted(world: World, tmp_path: Pat
 
 
 @pytest.mark.parametrize("host", ["localhost", "::1"])
-def test_a_server_is_reached_at_its_target(world: World, host: str) -> None:
+def test_server_is_reachable_at_its_target_address(world: World, host: str) -> None:
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
     try:
         socket.create_server((host, 0), family=family).close()

@@ -36,7 +36,9 @@ if TYPE_CHECKING:
 pytestmark = pytest.mark.system
 
 
-def test_both_forms_give_the_same_answer_for_many_candidates(client: PredictClient) -> None:
+def test_both_request_forms_give_the_same_response_for_many_candidates(
+    client: PredictClient,
+) -> None:
     n = 3_000
     items: list[dict[str, FeatureValue]] = [
         {"item_id": i % 60, "tags": ["a", "b"][: i % 3], "price": 0.5 * i} for i in range(n)
@@ -121,7 +123,7 @@ def test_a_single_candidate_is_explained(client: PredictClient) -> None:
         client.explain(CONTEXT, {"user_id": 1})
 
 
-def test_the_model_describes_itself(client: PredictClient) -> None:
+def test_service_returns_the_model_description(client: PredictClient) -> None:
     model = client.get_model()
     assert model.ready
     assert model.rows == 100
@@ -142,14 +144,14 @@ def test_the_model_describes_itself(client: PredictClient) -> None:
         (CONTEXT, [], "the request has no candidates"),
     ],
 )
-def test_a_wrong_request_is_rejected_by_name(
+def test_invalid_request_is_rejected_with_a_specific_message(
     client: PredictClient, context: Any, candidates: Any, message: str
 ) -> None:
     with pytest.raises(RequestRefusedError, match=f"INVALID_ARGUMENT: .*{message}"):
         client.predict(context, candidates)
 
 
-def test_another_model_is_not_found(client: PredictClient) -> None:
+def test_unknown_model_returns_not_found(client: PredictClient) -> None:
     with pytest.raises(
         RequestRefusedError, match=r"NOT_FOUND: this server has no model 'x'; it serves 'clicks'"
     ):
@@ -157,7 +159,7 @@ def test_another_model_is_not_found(client: PredictClient) -> None:
     assert client.predict(CONTEXT, [{"item_id": 1}], model=MODEL).probabilities.shape == (1,)
 
 
-def test_a_long_message_still_reaches_the_client(client: PredictClient) -> None:
+def test_long_error_message_reaches_the_client(client: PredictClient) -> None:
     with pytest.raises(RequestRefusedError, match=r"xxx\.\.\.$"):
         client.predict(CONTEXT, [{"x" * 100_000: 1}])
 
@@ -180,7 +182,7 @@ class FailingPredictor(Predictor):
         return super().predict(query, wanted)
 
 
-def test_a_fault_is_logged_under_an_id_and_keeps_its_secrets(
+def test_internal_error_is_logged_with_an_id_and_leaks_no_details(
     world: World, caplog: pytest.LogCaptureFixture
 ) -> None:
     predictor = FailingPredictor(SPEC, make_model, world.replica, world.clock)
@@ -197,7 +199,7 @@ def test_a_fault_is_logged_under_an_id_and_keeps_its_secrets(
         assert client.predict(CONTEXT, TWO[:1]).probabilities.shape == (1,)
 
 
-def test_concurrent_clients_get_answers_of_one_model_while_blocks_are_applied(
+def test_concurrent_clients_get_consistent_responses_while_blocks_are_applied(
     world: World,
 ) -> None:
     errors: list[Exception] = []

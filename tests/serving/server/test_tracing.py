@@ -82,7 +82,9 @@ def test_without_a_tracer_nothing_is_wrapped() -> None:
     assert server_tracing() == []
 
 
-def test_a_job_that_wants_traces_says_what_to_install(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_missing_tracing_dependency_is_reported_with_install_instructions(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setitem(sys.modules, "opentelemetry.sdk.trace", None)
     start_tracing(None, "clicks")
     with pytest.raises(SpecError, match="install Trilith with the 'tracing' extra"):

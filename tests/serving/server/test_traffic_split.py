@@ -24,7 +24,7 @@ def test_each_model_gets_its_share(has_id: bool) -> None:
     assert found["champion"] == REQUESTS - found["one"] - found["two"]
 
 
-def test_a_larger_share_keeps_the_requests_it_had() -> None:
+def test_growing_a_models_share_keeps_its_existing_requests() -> None:
     small, large = TrafficSplit("a", {"b": 0.05}), TrafficSplit("a", {"b": 0.1})
     ids = [str(n) for n in range(2_000)]
     had = {request_id for request_id in ids if small.choose(request_id, b"") == "b"}

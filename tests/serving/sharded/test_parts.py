@@ -92,7 +92,7 @@ def _requested(predictor: Predictor) -> Prediction:
 @pytest.mark.system
 @pytest.mark.parametrize("kind", KINDS)
 @pytest.mark.parametrize("own", [None, Part(2, 3)])
-def test_answers_are_those_of_a_whole_replica(kind: str, own: Part | None) -> None:
+def test_responses_match_an_unpartitioned_replica(kind: str, own: Part | None) -> None:
     """Bit for bit, also where the replica that answers holds a part itself."""
     model = PartedModel(KINDS[kind])
     whole = apply(model.replica(), model.blocks(1))
@@ -107,7 +107,7 @@ def test_answers_are_those_of_a_whole_replica(kind: str, own: Part | None) -> No
     assert found.unknown_fids[TABLE] > 0
 
 
-def test_parts_have_each_row_once_also_from_a_base() -> None:
+def test_each_row_is_in_exactly_one_part_also_after_a_base_snapshot() -> None:
     model = PartedModel(KINDS["fm"], rows=5_000)
     parts = [Part(number, 4) for number in range(1, 5)]
     fed = [apply(model.replica(part.buckets), model.blocks(1)) for part in parts]
@@ -121,13 +121,13 @@ def test_parts_have_each_row_once_also_from_a_base() -> None:
 
 
 @pytest.mark.parametrize("text", ["0/4", "5/4", "1/0", "half", "1/2000", ""])
-def test_a_part_that_cannot_be_is_rejected(text: str) -> None:
+def test_invalid_part_is_rejected(text: str) -> None:
     with pytest.raises(ConfigError, match="part"):
         Part.parse(text)
 
 
 @pytest.mark.system
-def test_rows_are_whole_and_no_older_than_the_answers_version(model: PartedModel) -> None:
+def test_rows_are_never_torn_or_older_than_the_response_version(model: PartedModel) -> None:
     """While parts apply blocks, each at its own pace."""
     with PartServers(model, 2) as servers:
         servers.apply(model.even_blocks(1))
@@ -162,7 +162,7 @@ def test_rows_are_whole_and_no_older_than_the_answers_version(model: PartedModel
 
 
 @pytest.mark.system
-def test_no_request_fails_while_a_copy_is_left(model: PartedModel) -> None:
+def test_no_request_fails_while_one_copy_of_each_part_remains(model: PartedModel) -> None:
     """One of two is killed in the middle of anything; once both are away, the answer says which part."""
     with PartServers(model, 2) as servers, PartChild() as child:
         servers.apply(model.blocks(1))
@@ -183,7 +183,7 @@ def test_no_request_fails_while_a_copy_is_left(model: PartedModel) -> None:
 
 
 @pytest.mark.system
-def test_a_part_without_room_is_busy_not_away(
+def test_overloaded_part_is_reported_as_busy_and_not_unavailable(
     model: PartedModel, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """So that clients ask others at once, and come back to this server soon."""
@@ -210,7 +210,7 @@ def test_a_part_without_room_is_busy_not_away(
 
 
 @pytest.mark.system
-def test_a_server_opens_though_a_part_goes_while_it_tries_the_model_out(
+def test_server_starts_even_if_a_part_fails_during_warm_up(
     model: PartedModel, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     with PartServers(model, 1) as servers:
@@ -248,7 +248,7 @@ def _version(*shards: tuple[int, int], name: str = "m") -> ModelVersion:
     return ModelVersion(name, tuple(ShardVersion(i, g, e, e, e) for i, (g, e) in enumerate(shards)))
 
 
-def test_a_generation_has_a_while_to_spread() -> None:
+def test_old_generation_is_accepted_only_during_the_grace_period() -> None:
     clock = ManualClock()
     rule = SpreadingVersions("m", clock, spreading_s=5.0)
     old, new = _version((1, 9), (1, 9)), _version((1, 9), (2, 10))
@@ -278,7 +278,7 @@ def test_checkpoints_are_not_mixed() -> None:
     )
 
 
-def test_the_version_of_an_answer_is_the_oldest_of_each_shard() -> None:
+def test_response_version_is_the_oldest_version_of_each_shard() -> None:
     versions = [_version((1, 9), (2, 3)), _version((2, 1), (1, 9)), _version((1, 9), (1, 8))]
     assert oldest(versions) == _version((1, 9), (1, 8))
     assert oldest([_version((1, 5), (1, 5)), _version((2, 4))]) == _version((2, 4))

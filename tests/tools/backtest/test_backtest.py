@@ -54,7 +54,7 @@ def test_no_method_sees_a_label_before_it_arrives(tmp_path) -> None:
     assert "optimistic" not in f"{found['verdict']} {found['notes']}"
 
 
-def test_without_a_delay_the_same_log_is_predictable_and_called_optimistic(tmp_path) -> None:
+def test_backtest_without_a_label_delay_is_flagged_as_optimistic(tmp_path) -> None:
     found = backtest(log_job(tmp_path, short_lived_items(), statistics="auto"))
     assert min(found["methods"][name]["auc"] for name in MODELS) > 0.8
     assert "optimistic" in found["verdict"]
@@ -87,7 +87,7 @@ def test_online_training_wins_if_items_live_for_a_day(tmp_path) -> None:
     [{}, {"negatives": {"keep": 0.5}}, {"label": {"column": "label", "loss": "squared"}}],
     ids=["clicks", "sampled", "numbers"],
 )
-def test_retraining_keeps_up_if_nothing_changes(tmp_path, changes) -> None:
+def test_retraining_matches_online_training_without_drift(tmp_path, changes) -> None:
     job = log_job(tmp_path, items_with_rates(lifetime=EXAMPLES), **changes)
     found = backtest(job, "--max-periods", 3)
     methods = found["methods"]
@@ -109,7 +109,7 @@ def test_a_shuffled_log_is_rejected_until_it_is_sorted(tmp_path, label) -> None:
     assert "time order" not in str(found["notes"])
 
 
-def test_a_log_without_positives_has_no_answer(tmp_path) -> None:
+def test_log_without_positives_gives_no_verdict(tmp_path) -> None:
     found = backtest(log_job(tmp_path, short_lived_items() | {"label": TIMES_S * 0}))
     assert found["answer"] == "unclear"
 

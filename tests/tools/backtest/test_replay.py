@@ -32,7 +32,9 @@ def batch_of(lengths, seed):
     return Batch(size, columns, numbers, random.integers(0, 99, size), numbers[:, 0].round())
 
 
-def test_lists_survive_whichever_batch_has_the_first(tmp_path, monkeypatch) -> None:
+def test_list_features_survive_spilling_whichever_batch_has_them_first(
+    tmp_path, monkeypatch
+) -> None:
     monkeypatch.setattr(replay, "_WRITTEN_TOGETHER", 2)
     batches = [
         batch_of(lengths, seed) for seed, lengths in enumerate([[1, 1], [0, 3], [1, 1], [2]])

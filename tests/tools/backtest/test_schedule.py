@@ -19,7 +19,7 @@ def hourly(hours, each=10):
     return np.repeat(np.arange(hours) * HOUR_US, each) + 7
 
 
-def test_a_period_knows_exactly_the_labels_that_arrived_before_it() -> None:
+def test_period_uses_exactly_the_labels_that_arrived_before_it() -> None:
     events = hourly(240)
     known = events + np.random.default_rng(1).integers(0, 48, len(events)) * HOUR_US
     order = np.argsort(known)

@@ -45,7 +45,7 @@ def metrics_of(found: dict[str, Any]) -> dict[str, Any]:
 
 
 @pytest.mark.parametrize("models", [MODELS, *more([WITH_TORCH])], ids=["built in", "torch"])
-def test_each_setting_has_the_metrics_that_it_has_alone(tmp_path: Path, models: str) -> None:
+def test_each_variant_has_the_same_metrics_as_when_run_alone(tmp_path: Path, models: str) -> None:
     """Bit for bit: metrics, windows, rows and the hash of all that was learned."""
     changes = {
         "source": {"format": "synthetic", "records": 6_000},
@@ -88,7 +88,7 @@ def settings(tmp_path: Path, *dims: int, records: int = 70_000) -> list[TrialCon
     ]
 
 
-def test_one_that_learns_nothing_is_stopped_at_the_same_record_each_time(tmp_path: Path) -> None:
+def test_variant_that_does_not_learn_is_stopped_deterministically(tmp_path: Path) -> None:
     seen = []
     for _ in range(2):
         found = compare(settings(tmp_path, 0, 1), SystemClock(), threading.Event(), keep_all=False)
@@ -105,7 +105,7 @@ def test_one_that_learns_nothing_is_stopped_at_the_same_record_each_time(tmp_pat
     assert hopeless[1] < 70_000
 
 
-def test_what_is_known_stays_where_it_is_stopped(tmp_path: Path) -> None:
+def test_stopped_comparison_keeps_its_partial_results(tmp_path: Path) -> None:
     stop = threading.Event()
     found = compare(
         settings(tmp_path, 0, 0, records=500_000_000),
@@ -134,7 +134,7 @@ def test_what_is_known_stays_where_it_is_stopped(tmp_path: Path) -> None:
         ("model.kind=logistic,fm", "--vary 'model={kind: …},{kind: …}'"),
     ],
 )
-def test_what_cannot_be_compared_is_rejected_with_what_to_change(
+def test_incomparable_jobs_are_rejected_with_advice(
     tmp_path: Path, vary: str, message: str
 ) -> None:
     job = write_job(tmp_path, model={"kind": "fm", "dim": 2})
@@ -143,7 +143,7 @@ def test_what_cannot_be_compared_is_rejected_with_what_to_change(
     assert message in result.output
 
 
-def test_a_live_job_is_compared_on_its_history_from_nothing(
+def test_live_job_is_compared_on_its_history_from_scratch(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     for name in ("past", "present"):
@@ -167,7 +167,7 @@ def test_a_live_job_is_compared_on_its_history_from_nothing(
     assert caplog.text.count("only stages.history") == caplog.text.count("train from scratch") == 1
 
 
-def test_jobs_on_other_streams_are_rejected(tmp_path: Path) -> None:
+def test_jobs_with_different_streams_are_rejected(tmp_path: Path) -> None:
     (tmp_path / "other").mkdir()
     job = write_job(tmp_path)
     other = write_job(tmp_path / "other", source={"format": "synthetic", "records": 3_000})

@@ -68,7 +68,7 @@ def run(
 
 
 @pytest.mark.system
-def test_they_come_to_what_they_come_to_in_one_process(
+def test_multiprocess_results_match_single_process_results(
     tmp_path: Path, processes: LearnerProcesses
 ) -> None:
     """And the hopeless one is stopped at the same record."""
@@ -86,7 +86,9 @@ def test_they_come_to_what_they_come_to_in_one_process(
 
 
 @pytest.mark.system
-def test_a_killed_one_ends_the_comparison(tmp_path: Path, processes: LearnerProcesses) -> None:
+def test_killed_learner_process_ends_the_comparison(
+    tmp_path: Path, processes: LearnerProcesses
+) -> None:
     chosen = settings(tmp_path, source={"format": "synthetic", "records": 500_000_000})
 
     def kill(looks: Sequence[TrialProgress]) -> None:
@@ -99,7 +101,7 @@ def test_a_killed_one_ends_the_comparison(tmp_path: Path, processes: LearnerProc
 
 
 @pytest.mark.system
-def test_what_is_known_stays_where_it_is_stopped(
+def test_stopped_comparison_keeps_its_partial_results(
     tmp_path: Path, processes: LearnerProcesses
 ) -> None:
     stop = threading.Event()
@@ -130,7 +132,7 @@ class BrokenOff:
 
 
 @pytest.mark.system
-def test_errors_come_out_as_they_were(tmp_path: Path, processes: LearnerProcesses) -> None:
+def test_errors_propagate_unchanged(tmp_path: Path, processes: LearnerProcesses) -> None:
     """Of the stream, which the command reads, and of learners."""
     chosen = settings(tmp_path, source={"format": "synthetic", "records": 100_000})
     broken = BrokenOff(chosen[0].plan.source)
@@ -144,7 +146,7 @@ def test_errors_come_out_as_they_were(tmp_path: Path, processes: LearnerProcesse
             assert first.progress.examples == other.progress.examples
 
 
-def test_a_packed_batch_is_the_same_again(tmp_path: Path) -> None:
+def test_packed_batch_round_trips(tmp_path: Path) -> None:
     job = write_job(
         tmp_path,
         source={"format": "synthetic", "records": 600},
@@ -173,7 +175,7 @@ def test_a_packed_batch_is_the_same_again(tmp_path: Path) -> None:
     assert count == 12
 
 
-def test_what_comes_before_an_error_is_not_lost() -> None:
+def test_data_before_an_error_is_not_lost() -> None:
     def items() -> Iterator[int]:
         yield from range(5)
         raise ValueError("no more")

@@ -56,7 +56,7 @@ def test_blocks_depend_on_the_records_and_not_on_batches() -> None:
     assert calibration_of(first) == pytest.approx(clipped.sum() / labels.sum(), abs=1e-8)
 
 
-def test_models_that_were_stopped_elsewhere_are_compared_on_what_both_saw() -> None:
+def test_models_stopped_at_different_points_are_compared_on_shared_records() -> None:
     rng = np.random.default_rng(3)
     predictions, labels = stream(rng, 2_000)
     long, short = (
@@ -80,11 +80,11 @@ def test_models_that_were_stopped_elsewhere_are_compared_on_what_both_saw() -> N
         (0.999, 63, 3.4536),
     ],
 )
-def test_students_t(level: float, freedom: int, quantile: float) -> None:
+def test_students_t_values_are_correct(level: float, freedom: int, quantile: float) -> None:
     assert student_t(level, freedom) == pytest.approx(quantile, abs=3e-3)
 
 
-def test_intervals_hold_the_true_difference_as_often_as_they_say() -> None:
+def test_confidence_intervals_have_their_nominal_coverage() -> None:
     """On streams where one model adds noise to the truth; its expected loss is known from a long one."""
     rng = np.random.default_rng(11)
 
@@ -113,7 +113,7 @@ def test_intervals_hold_the_true_difference_as_often_as_they_say() -> None:
     assert (held <= 0.98 * SEEDS).all(), held
 
 
-def test_too_few_blocks_say_nothing() -> None:
+def test_too_few_blocks_give_no_verdict() -> None:
     predictions, labels = stream(np.random.default_rng(1), 5)
     blocks, _ = counted(predictions, labels, 5)
     found = loss_difference(blocks, blocks, level=0.95)
@@ -146,7 +146,7 @@ def judged(models: list[np.ndarray], doublings: range) -> dict[int, int]:
     return stopped
 
 
-def test_one_that_is_behind_for_good_is_stopped_and_equals_are_not() -> None:
+def test_consistently_worse_model_is_stopped_but_equal_models_are_not() -> None:
     doublings = range(12, 18)
     wrong = 0
     for seed in range(60):
@@ -159,7 +159,7 @@ def test_one_that_is_behind_for_good_is_stopped_and_equals_are_not() -> None:
     assert wrong == 0
 
 
-def test_one_that_catches_up_stays() -> None:
+def test_model_that_catches_up_is_not_stopped() -> None:
     rng = np.random.default_rng(5)
     n = 1 << 17
     shared = rng.exponential(0.5, n)

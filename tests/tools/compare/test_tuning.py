@@ -34,7 +34,7 @@ train:
 """
 
 
-def test_the_space_is_read_from_ranges_and_choices() -> None:
+def test_search_space_is_parsed_from_ranges_and_choices() -> None:
     assert dimension("model.dim=4..32") == Dimension(
         "model.dim", ("model", "dim"), (), 4, 32, is_whole=True
     )
@@ -67,7 +67,7 @@ def test_the_job_file_keeps_its_comments_and_order() -> None:
 
 
 @pytest.mark.system
-def test_it_writes_a_better_job_within_its_budget(tmp_path: Path) -> None:
+def test_tuning_writes_a_better_job_within_its_budget(tmp_path: Path) -> None:
     """From a rate at which nothing is learned, to any that learns."""
     job = write_job(
         tmp_path,

@@ -133,12 +133,12 @@ LABELS = {
 
 
 @pytest.mark.parametrize("name", LABELS)
-def test_every_spelling_of_a_label_gives_the_same_positives(tmp_path, name):
+def test_every_label_encoding_gives_the_same_positives(tmp_path, name):
     _, facts = drafted(tmp_path, {"clicked": LABELS[name]}, label="clicked")
     assert (facts.examples, facts.positives) == (N, Y.sum())
 
 
-def test_a_number_is_predicted_as_a_number(tmp_path):
+def test_numeric_label_is_inferred_as_regression(tmp_path):
     _, facts = drafted(tmp_path, {"clicked": None}, label="price")
     assert facts.mean_label == pytest.approx(BASE["price"].mean())
 
@@ -189,7 +189,7 @@ HOURS = (1_704_067_200 + 3_600 * np.arange(N)).astype("M8[s]").tolist()
 @pytest.mark.parametrize(
     "pattern", ["%Y-%m-%dT%H:%M:%SZ", "%d/%m/%Y %H:%M", "%m/%d/%Y %I:%M %p", "%y%m%d%H", "%Y%m%d%H"]
 )
-def test_every_spelling_of_a_time_gives_the_same_instants(tmp_path, pattern):
+def test_every_time_format_gives_the_same_timestamps(tmp_path, pattern):
     draft, facts = drafted(tmp_path, {"ts": [hour.strftime(pattern) for hour in HOURS[::-1]]})
     assert (facts.first_us, facts.last_us) == (1_704_067_200e6, (1_704_067_200 + 599 * 3_600) * 1e6)
     assert draft.sections["source"]["order_by"] == "ts"
@@ -202,7 +202,7 @@ def test_ambiguous_dates_need_a_format(tmp_path):
     assert drafted(tmp_path, dates, time_format="%m/%d/%Y")[1].usable == N
 
 
-def test_other_times_are_not_the_event_time(tmp_path):
+def test_other_time_columns_are_not_chosen_as_event_time(tmp_path):
     signup = START - random(4).integers(10**7, size=N)
     draft, _ = drafted(tmp_path, {"signup_date": signup, "settled_at": BASE["ts"] + 3_600})
     assert draft.sections["event_time"] == {"column": "ts"}
@@ -214,7 +214,7 @@ def test_other_times_are_not_the_event_time(tmp_path):
     assert "event_time" not in drafted(tmp_path, {"ts": None, "signup_date": signup})[0].sections
 
 
-def test_kinds_of_features(tmp_path):
+def test_feature_kinds_are_inferred(tmp_path):
     words = [f"word{number}" for number in range(80)]
     columns = {
         "row": np.arange(N),
@@ -262,14 +262,14 @@ HONEST = {
 }
 
 
-def test_leaks_are_left_out_and_strong_features_are_kept(tmp_path):
+def test_leaking_features_are_excluded_and_strong_features_are_kept(tmp_path):
     draft, _ = drafted(tmp_path, LEAKS | HONEST, label="clicked")
     assert {entry.column for entry in draft.left_out if entry.is_leak} == set(LEAKS)
     assert set(kinds(draft)) == {"user", "price", *HONEST}
     assert any(note.startswith("affinity alone predicts") for note in draft.notes)
 
 
-def test_a_rating_and_its_threshold_leak_each_other(tmp_path):
+def test_rating_and_its_thresholded_label_are_detected_as_leaks(tmp_path):
     stars = random(3).integers(1, 6, N)
     columns = {"clicked": None, "grade": stars, "good": stars >= 3}
     for label, other in (("grade", "good"), ("good", "grade")):
@@ -277,7 +277,7 @@ def test_a_rating_and_its_threshold_leak_each_other(tmp_path):
         assert [(entry.column, entry.is_leak) for entry in draft.left_out] == [(other, True)]
 
 
-def test_options_override_guesses(tmp_path):
+def test_options_override_inferred_settings(tmp_path):
     draft, _ = drafted(
         tmp_path,
         {"copy": Y},

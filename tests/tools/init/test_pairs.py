@@ -70,7 +70,7 @@ def test_boundaries_are_short_and_give_buckets_of_similar_size(rng, scale, shift
     assert max(len(str(edge)) for edge in edges) <= 8
 
 
-def test_boundaries_ignore_invalid_numbers_and_divide_those_beside_a_frequent_value(rng):
+def test_boundaries_ignore_invalid_numbers_and_split_around_a_frequent_value(rng):
     amounts = np.where(rng.random(ROWS) < 0.9, 0, 1 + rng.random(ROWS))
     amounts[:3] = np.nan, np.inf, -np.inf
     columns = {

@@ -77,7 +77,7 @@ def test_an_anonymous_id_is_the_guest_if_users_are_missing(tmp_path):
     assert (draft.sections["model"]["guest"], draft.notes) == ("anonymousId", [])
 
 
-def test_types_of_events_get_weights(tmp_path):
+def test_event_types_get_weights(tmp_path):
     draft = drafted(tmp_path, {"event_type": TYPES})
     usual = {"view": 1, "addToCart": 3, "purchase": 5, "remove_from_cart": 0, "zoom": 1}
     assert draft.sections["model"]["weights"] == usual
@@ -97,7 +97,7 @@ def test_no_refund_dislike_or_unclear_order_counts_as_a_purchase(tmp_path):
     assert "Menge is negative in 100" in draft.notes[1]
 
 
-def test_the_fields_of_an_order_are_no_attributes_if_most_users_are_missing(tmp_path):
+def test_order_fields_are_not_attributes_if_most_users_are_missing(tmp_path):
     columns = {"user": pa.array(USERS, mask=USERS % 3 > 0), "total_price": USERS * 1.5}
     columns["city"] = [f"c{user % 4}" for user in USERS]
     draft = drafted(tmp_path, columns, model="recommender")
@@ -105,7 +105,7 @@ def test_the_fields_of_an_order_are_no_attributes_if_most_users_are_missing(tmp_
     assert "--guest" in draft.notes[0]
 
 
-def test_a_time_of_day_is_no_id(tmp_path):
+def test_time_of_day_is_not_inferred_as_an_id(tmp_path):
     lines = (f"2024-03-{1 + n // 99:02},9:{n % 60:02}:00,{n // 3},i{n % 7}\n" for n in range(N))
     (tmp_path / "log.csv").write_text("".join(lines))
     draft, _ = checked(tmp_path / "log.csv")
@@ -128,12 +128,12 @@ def test_baskets_and_unclear_columns_need_options(tmp_path, line):
 
 
 @pytest.mark.parametrize("name", ["time", "created", "event_time"])
-def test_serial_dates_are_read_under_any_name_of_a_time(tmp_path, name):
+def test_serial_dates_are_parsed_under_any_time_column_name(tmp_path, name):
     draft = drafted(tmp_path, {"ts": None, name: 46_000 - np.arange(N) / 7})
     assert draft.sections["event_time"] == {"column": name, "unit": "excel"}
 
 
-def test_returns_to_an_item_are_repeats_but_reloads_are_not(tmp_path):
+def test_revisits_count_as_repeats_but_reloads_do_not(tmp_path):
     reloads = {"user": USERS[np.arange(N) // 2], "item": ITEMS[np.arange(N) // 2]}
     assert not drafted(tmp_path, reloads).sections["model"]["repeats"]
     assert drafted(tmp_path, {"user": USERS % 10}).sections["model"]["repeats"]

@@ -22,12 +22,12 @@ SETTINGS = GuardSection(WINDOW_S, warm_up_s=40 * WINDOW_S)
 
 
 @pytest.mark.parametrize("seed", range(50 if FAULTS else 1))
-def test_a_clean_stream_never_trips_it(seed: int) -> None:
+def test_clean_stream_never_triggers_the_guard(seed: int) -> None:
     assert clean_month(seed, days=30 if FAULTS else 2).alarms == []
 
 
 @pytest.mark.parametrize("poison", POISONS)
-def test_bad_data_are_held_within_a_window_until_they_end(poison: str) -> None:
+def test_bad_data_triggers_a_hold_within_one_window_until_it_ends(poison: str) -> None:
     outcome = poisoned((1, poison), Season(), (0.2, 0.25), SETTINGS.warm_up_s, 3 * WINDOW_S)
     assert outcome.alarms == []
     assert outcome.held_s is not None
@@ -44,7 +44,7 @@ def trained(windows: int = 60) -> tuple[Guard, Stream]:
     return guard, stream
 
 
-def test_one_that_is_restored_judges_alike() -> None:
+def test_restored_guard_makes_the_same_decisions() -> None:
     guard, stream = trained()
     other = Guard(COLUMNS, SETTINGS)
     restore_guard(other, encode_guard(guard))
@@ -55,18 +55,18 @@ def test_one_that_is_restored_judges_alike() -> None:
 
 
 @pytest.mark.parametrize("data", [b"", b"nothing of the kind", b"\x78\x01"])
-def test_other_bytes_are_rejected(data: bytes) -> None:
+def test_invalid_state_bytes_are_rejected(data: bytes) -> None:
     with pytest.raises(GuardError):
         restore_guard(Guard(COLUMNS, SETTINGS), data)
 
 
-def test_what_was_learned_of_other_columns_is_rejected() -> None:
+def test_baseline_learned_on_different_columns_is_rejected() -> None:
     guard, _ = trained(2)
     with pytest.raises(GuardError, match="different columns"):
         restore_guard(Guard(ObservedColumns(("user",)), SETTINGS), encode_guard(guard))
 
 
-def test_what_is_accepted_is_usual_from_then_on() -> None:
+def test_accepted_change_becomes_the_new_baseline() -> None:
     guard, stream = trained()
 
     flipped = POISONS["labels flipped"](stream.at(0.5))
@@ -78,21 +78,21 @@ def test_what_is_accepted_is_usual_from_then_on() -> None:
     assert guard.close(80, stream.observe(POISONS["NaNs"](flipped), WINDOW_S))
 
 
-def test_before_it_knows_what_is_usual_it_says_nothing() -> None:
+def test_guard_raises_no_alarm_before_it_has_a_baseline() -> None:
     guard, stream = trained(20)
     bad = stream.observe(POISONS["labels flipped"](stream.at(0.5)), WINDOW_S)
     assert guard.look(20, bad) == guard.close(20, bad) == ()
     assert np.isfinite(bad.sums).all()
 
 
-def test_windows_that_nobody_saw_are_no_stop() -> None:
+def test_unobserved_windows_are_not_treated_as_an_upstream_outage() -> None:
     guard, stream = trained()
     nothing = stream.observe(POISONS["upstream stop"](stream.at(0.5)), WINDOW_S)
     assert guard.look(75, nothing, 0.1) == ()
     assert guard.look(75, nothing, 0.95)
 
 
-def test_a_sale_that_begins_during_another_one_is_no_alarm() -> None:
+def test_overlapping_sales_raise_no_alarm() -> None:
     guard, stream = trained()
     usual = stream.at(0.5)
     for number, times in enumerate([4, 4, 14, 14, 14], start=60):
@@ -102,7 +102,7 @@ def test_a_sale_that_begins_during_another_one_is_no_alarm() -> None:
     assert guard.close(65, stream.observe(crowd, WINDOW_S))
 
 
-def test_too_many_examples_stay_so_when_the_hour_changes_what_is_usual() -> None:
+def test_high_volume_alarm_persists_when_the_hourly_baseline_changes() -> None:
     rates = RateGuard()
     for number, most in enumerate([1_000.0, 1_000.0, 1_600.0]):
         usual = UsualRate(fewest=most / 2, middle=most, most=most)
@@ -112,7 +112,7 @@ def test_too_many_examples_stay_so_when_the_hour_changes_what_is_usual() -> None
     assert not RateGuard().close(0, 10_000, usual)[0]
 
 
-def test_a_fault_right_after_the_warm_up_is_found_if_windows_are_too_small_to_judge_alone():
+def test_fault_right_after_warm_up_is_detected_even_with_small_windows():
     stream = Stream(Season(day=1.0, bursts=0.0), 1)
     usual = replace(stream.at(0.5), rate=60 / WINDOW_S)
     guard = Guard(COLUMNS, replace(SETTINGS, warm_up_s=62 * WINDOW_S))

@@ -67,7 +67,7 @@ def test_every_example_is_counted_in_its_window() -> None:
     np.testing.assert_allclose(first.moments[0], [37, 37 * np.arcsinh(2), 37 * np.arcsinh(2) ** 2])
 
 
-def test_new_ids_are_told_once_they_are_remembered_long_enough() -> None:
+def test_new_ids_are_reported_only_after_enough_history() -> None:
     own = observer()
     for second in range(0, 60, 5):
         users = 5 if second < 40 else 9
@@ -80,7 +80,7 @@ def test_new_ids_are_told_once_they_are_remembered_long_enough() -> None:
     assert reported[105] == (100, 0)
 
 
-def test_a_state_that_was_told_is_not_changed_any_more() -> None:
+def test_reported_state_is_not_mutated_later() -> None:
     own = observer()
     own.observe(batch(101.0, 30), np.full(30, 0.5, np.float32), None)
     reported = own.observed()
@@ -88,7 +88,7 @@ def test_a_state_that_was_told_is_not_changed_any_more() -> None:
     assert (reported.windows[10].examples, own.observed().windows[10].examples) == (30, 60)
 
 
-def test_a_window_is_over_once_all_workers_have_passed_it() -> None:
+def test_window_closes_once_all_workers_have_passed_it() -> None:
     windows = GuardWindows(COLUMNS, SETTINGS.window_s)
     workers = {name: observer() for name in "ab"}
 
@@ -116,7 +116,7 @@ def test_a_window_is_over_once_all_workers_have_passed_it() -> None:
 
 
 @pytest.mark.parametrize("loss", LOSSES.values(), ids=lambda loss: loss.name)
-def test_what_a_shard_keeps_of_the_stream_is_no_gradient(loss: Loss) -> None:
+def test_stream_statistics_are_excluded_from_the_gradient_norm(loss: Loss) -> None:
     """However large: else a calibrated model, or one of another loss, has alarms about its gradients."""
     own = observer()
     own.begin()

@@ -23,14 +23,14 @@ def mann_whitney(examples: Scored) -> float | None:
 
 
 @given(scored)
-def test_exact_auc_is_the_share_of_pairs_in_order(examples: Scored) -> None:
+def test_exact_auc_is_the_fraction_of_correctly_ordered_pairs(examples: Scored) -> None:
     scores = np.array([score for score, _ in examples], np.float64)
     labels = np.array([label for _, label in examples], np.bool_)
     assert exact_auc(scores, labels) == pytest.approx(mann_whitney(examples), abs=1e-12)
 
 
 @given(scored, st.integers(1, 13))
-def test_binned_auc_is_within_its_bound_of_the_exact_one(examples: Scored, width: int) -> None:
+def test_binned_auc_is_within_its_error_bound_of_exact_auc(examples: Scored, width: int) -> None:
     bins = np.array([score // width for score, _ in examples], np.int64)
     labels = np.array([label for _, label in examples], np.bool_)
     auc, error = binned_auc(
@@ -46,11 +46,11 @@ def test_binned_auc_is_within_its_bound_of_the_exact_one(examples: Scored, width
         assert abs(auc - exact) <= error + 1e-12
 
 
-def test_all_scores_equal_is_one_half() -> None:
+def test_auc_of_equal_scores_is_one_half() -> None:
     assert exact_auc(np.zeros(10), np.arange(10) < 3) == 0.5
 
 
-def test_counts_beyond_the_range_of_int64_products_are_right() -> None:
+def test_auc_is_correct_when_count_products_overflow_int64() -> None:
     negatives = np.array([4 << 32, 0], np.int64)
     positives = np.array([0, 4 << 32], np.int64)
     assert binned_auc(negatives, positives) == (1.0, 0.0)

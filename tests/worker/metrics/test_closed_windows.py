@@ -28,7 +28,7 @@ def random_sums(random: np.random.Generator, kind: str) -> SettledSums | Settled
 @pytest.mark.parametrize("kind", ["small", "huge", "weighted", "numbers"])
 @given(seed=seeds)
 @settings(max_examples=25)
-def test_columns_add_up_as_single_windows_do(kind: str, seed: int) -> None:
+def test_columnar_sums_match_per_window_sums(kind: str, seed: int) -> None:
     random, of_numbers = np.random.default_rng(seed), kind == "numbers"
     expected, found = {}, ClosedWindows.empty(of_numbers=of_numbers)
     for _ in range(5):
@@ -45,7 +45,7 @@ def test_columns_add_up_as_single_windows_do(kind: str, seed: int) -> None:
 
 
 @pytest.mark.parametrize("window_s", [10.0, 1e6])
-def test_metrics_stay_right_beyond_a_trillion_examples(window_s: float) -> None:
+def test_metrics_stay_correct_beyond_a_trillion_examples(window_s: float) -> None:
     spec = MetricsSpec(window_s=window_s, impressions=True, shown="item", group_by=("g",))
     random, n = np.random.default_rng(1), 1_000
     metrics = ProgressiveMetrics(spec)

@@ -49,7 +49,7 @@ GOOD, NOISY, OVERCONFIDENT, BIASED = (1, 0, 0), (0, 1, 0), (6, 0, 0), (1, 0, 2)
         ([GOOD] * 10 + [NOISY, GOOD], False),
     ],
 )
-def test_only_a_lasting_and_current_loss_is_reported(hours, is_reported):
+def test_only_sustained_and_current_underperformance_is_reported(hours, is_reported):
     found = underperformance(
         measured(*hours), WorkerSkew(), training_setup(plan(), in_one_process=True)
     )
@@ -67,21 +67,21 @@ def test_only_a_lasting_and_current_loss_is_reported(hours, is_reported):
         (OVERCONFIDENT, WorkerSkew(), {"grain": "batch"}, "trilith tune"),
     ],
 )
-def test_the_likely_cause_says_what_to_change(hour, skew, options, advice):
+def test_likely_cause_comes_with_a_suggested_fix(hour, skew, options, advice):
     found = underperformance(
         measured(*[hour] * 6), skew, training_setup(plan(**options), in_one_process=True)
     )
     assert advice in found.cause
 
 
-def test_a_job_on_a_cluster_is_also_told_to_train_in_batches():
+def test_cluster_job_is_also_advised_to_train_in_batches():
     found = underperformance(
         measured(*[NOISY] * 6), WorkerSkew(), training_setup(plan(), in_one_process=False)
     )
     assert "train.grain: batch" in found.cause
 
 
-def test_high_staleness_is_named_and_the_status_page_warns():
+def test_high_staleness_is_diagnosed_and_the_status_page_warns():
     pipelined = plan()
     pipelined = replace(pipelined, cluster=replace(pipelined.cluster, staleness=16))
     metrics, skew = measured(*[NOISY] * 6), WorkerSkew(16)

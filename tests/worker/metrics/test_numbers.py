@@ -33,7 +33,7 @@ def examples(seed: int, n: int = 200) -> tuple[F32, F32, I64, list[str], F32]:
     return predictions, labels, np.arange(n) * SECOND, groups, rng.gamma(2, 1, n).astype(np.float32)
 
 
-def test_the_metrics_are_those_of_their_definitions() -> None:
+def test_regression_metrics_match_their_definitions() -> None:
     found, labels, times, groups, weights = examples(1)
     metrics = ProgressiveMetrics(SPEC)
     metrics.update(found, labels, times, {"g": groups}, weights=weights)
@@ -67,7 +67,9 @@ def close(first: MetricSummary, other: MetricSummary) -> bool:
 
 @given(st.integers(0, 1_000), st.lists(st.integers(1, 199), max_size=4))
 @settings(max_examples=20, deadline=None)
-def test_they_are_the_same_in_any_parts(seed: int, cuts: list[int]) -> None:
+def test_regression_metrics_are_independent_of_how_data_is_split(
+    seed: int, cuts: list[int]
+) -> None:
     found, labels, times, groups, weights = examples(seed)
     whole, merged, saved = (ProgressiveMetrics(SPEC) for _ in range(3))
     whole.update(found, labels, times, {"g": groups}, weights=weights)
@@ -89,7 +91,7 @@ def test_they_are_the_same_in_any_parts(seed: int, cuts: list[int]) -> None:
     assert close(together([window.metrics for window in whole.windows()]), whole.totals())
 
 
-def test_what_is_no_number_is_counted_as_invalid() -> None:
+def test_non_finite_values_are_counted_as_invalid() -> None:
     metrics = ProgressiveMetrics(MetricsSpec(of_numbers=True))
     metrics.update(
         np.array([np.nan, 1, 2], np.float32), np.array([1, 1, np.inf], np.float32), np.arange(3)
@@ -97,7 +99,7 @@ def test_what_is_no_number_is_counted_as_invalid() -> None:
     assert (metrics.invalid, metrics.totals().examples) == (2, 1)
 
 
-def test_another_loss_begins_all_metrics_afresh() -> None:
+def test_changing_the_loss_resets_all_metrics() -> None:
     metrics = ProgressiveMetrics(MetricsSpec(of_numbers=True))
     metrics.update(np.ones(3, np.float32), np.ones(3, np.float32), np.arange(3))
     other = ProgressiveMetrics(MetricsSpec())
@@ -108,7 +110,7 @@ def test_another_loss_begins_all_metrics_afresh() -> None:
 HEADS = MetricsSpec(window_s=30, group_by=("g",), heads=(("click", False), ("dwell", True)))
 
 
-def test_each_label_has_the_metrics_it_would_have_alone() -> None:
+def test_metrics_of_each_label_are_independent_of_other_labels() -> None:
     """Where an example lacks a label, it counts for the other alone; merged and saved, too."""
     found, labels, times, groups, _ = examples(3)
     clicks = (labels > 1).astype(np.float32)

@@ -52,7 +52,7 @@ def plain(metrics: ProgressiveMetrics) -> PlainOrder:
     return found
 
 
-def test_items_are_ordered_by_their_clicks_before_the_page() -> None:
+def test_items_are_ranked_by_their_clicks_before_the_slate() -> None:
     shown = pages(1, 300)
     metrics = ProgressiveMetrics(SPEC)
     count(metrics, shown)
@@ -76,7 +76,7 @@ def test_items_are_ordered_by_their_clicks_before_the_page() -> None:
     assert found == pytest.approx(exact_auc(np.array(scores), np.array(labels)), abs=0.01)
 
 
-def test_what_several_workers_count_adds_up_exactly() -> None:
+def test_counts_of_several_workers_merge_exactly() -> None:
     parts = [pages(seed, 100, begin_s=100 * seed) for seed in range(3)]
     per_worker = []
     for part in parts:
@@ -110,7 +110,7 @@ def test_what_several_workers_count_adds_up_exactly() -> None:
     assert scores[0].tolist() == clicks
 
 
-def test_going_on_from_a_state_changes_nothing() -> None:
+def test_resuming_from_a_saved_state_gives_the_same_metrics() -> None:
     shown = pages(4, 200)
     whole, first = ProgressiveMetrics(SPEC), ProgressiveMetrics(SPEC)
     count(whole, shown)
@@ -121,7 +121,7 @@ def test_going_on_from_a_state_changes_nothing() -> None:
     assert second.to_dict() == whole.to_dict()
 
 
-def test_a_worker_that_counts_from_nothing_knows_what_was_clicked() -> None:
+def test_worker_with_fresh_metrics_inherits_the_click_counts() -> None:
     shown = pages(5, 200)
     whole, first, second = (ProgressiveMetrics(SPEC) for _ in range(3))
     count(whole, shown)
@@ -134,7 +134,7 @@ def test_a_worker_that_counts_from_nothing_knows_what_was_clicked() -> None:
     assert first.to_dict()["popularity"] == whole.to_dict()["popularity"]
 
 
-def test_states_without_it_are_read_and_begin_to_compare() -> None:
+def test_state_without_popularity_loads_and_starts_the_baseline() -> None:
     shown = pages(6, 100)
     older = ProgressiveMetrics(replace(SPEC, shown=None))
     count(older, shown)
@@ -148,7 +148,7 @@ def test_states_without_it_are_read_and_begin_to_compare() -> None:
     assert older.restore(metrics.to_dict()) == []
 
 
-def test_what_is_clicked_most_is_kept_where_there_is_no_room() -> None:
+def test_most_clicked_items_are_kept_at_capacity() -> None:
     found, zero = Popularity(), np.zeros(1, np.int64)
     hit = np.array([7], np.uint64)
     for _ in range(5):
@@ -166,7 +166,7 @@ def test_clicks_are_forgotten_after_two_hours() -> None:
     assert found.update(ids, ids, np.zeros(1, np.bool_), later, None)[0, 0] == 0
 
 
-def test_a_verdict_is_good_only_where_the_model_beats_the_plain_order() -> None:
+def test_verdict_is_good_only_if_the_model_beats_the_popularity_baseline() -> None:
     shown = pages(7, 400)
     good, bad = ProgressiveMetrics(SPEC), ProgressiveMetrics(SPEC)
     count(good, shown, None)

@@ -43,7 +43,7 @@ def test_totals_equal_the_definitions_in_float64(seed: int, n: int) -> None:
 
 @given(seeds, st.lists(st.integers(0, 500), max_size=6))
 @settings(max_examples=30)
-def test_batch_cuts_change_nothing(seed: int, cuts: list[int]) -> None:
+def test_metrics_are_independent_of_batch_boundaries(seed: int, cuts: list[int]) -> None:
     spec = MetricsSpec(window_s=30, group_by=("g",))
     whole, parts = fed(spec, seed, 200, []), fed(spec, seed, 200, cuts)
     assert parts.totals() == whole.totals()
@@ -81,7 +81,7 @@ def test_metrics_of_different_specs_are_not_merged() -> None:
         ProgressiveMetrics(MetricsSpec(window_s=1)).merge(ProgressiveMetrics())
 
 
-def test_certain_predictions_have_a_bounded_loss() -> None:
+def test_predictions_of_zero_or_one_have_a_bounded_loss() -> None:
     metrics = ProgressiveMetrics()
     metrics.update(np.array([0.0, 1.0], np.float32), np.array([1, 0], np.float32), np.zeros(2, int))
     assert metrics.totals().log_loss == pytest.approx(16.0, abs=1e-6)
@@ -89,7 +89,7 @@ def test_certain_predictions_have_a_bounded_loss() -> None:
 
 
 @pytest.mark.parametrize("bad", [np.nan, np.inf, -0.5, 1.5])
-def test_unusable_predictions_are_counted_apart(bad: float) -> None:
+def test_invalid_predictions_are_counted_separately(bad: float) -> None:
     metrics = ProgressiveMetrics(MetricsSpec(group_by=("g",)))
     p = np.array([0.5, bad, 0.25], np.float32)
     metrics.update(
@@ -101,7 +101,7 @@ def test_unusable_predictions_are_counted_apart(bad: float) -> None:
 
 
 @pytest.mark.parametrize("bad", [np.nan, 2.0, -1.0, 0.5])
-def test_unusable_labels_are_counted_apart(bad: float) -> None:
+def test_invalid_labels_are_counted_separately(bad: float) -> None:
     metrics = ProgressiveMetrics()
     labels = np.array([1.0, bad], np.float32)
     metrics.update(np.full(2, 0.5, np.float32), labels, np.zeros(2, np.int64))
@@ -143,7 +143,7 @@ def test_frequent_values_have_their_own_metrics_and_the_rest_share_one() -> None
     assert sum(s.positives for s in found.values()) == metrics.totals().positives
 
 
-def test_groups_take_arrow_columns_of_any_type() -> None:
+def test_group_by_accepts_arrow_columns_of_any_type() -> None:
     metrics = ProgressiveMetrics(MetricsSpec(group_by=("g",)))
     p, y, t = np.full(3, 0.5, np.float32), np.ones(3, np.float32), np.zeros(3, np.int64)
     metrics.update(p, y, t, {"g": pa.array(["a", None, "a"])})

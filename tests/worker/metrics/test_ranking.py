@@ -99,7 +99,7 @@ def test_each_metric_equals_its_definition(
 
 
 @given(impressions, st.randoms(use_true_random=False), st.lists(st.integers(0, 72), max_size=5))
-def test_rows_of_impressions_may_be_mixed_and_cut_anywhere(
+def test_impression_rows_may_be_interleaved_and_split_across_batches(
     shown: list[Impression], random: Any, cuts: list[int]
 ) -> None:
     rows = [(number, *entry) for number, impression in enumerate(shown) for entry in impression]
@@ -115,7 +115,9 @@ def test_rows_of_impressions_may_be_mixed_and_cut_anywhere(
 
 
 @given(impressions, st.integers(1, 4), st.booleans())
-def test_workers_add_up_to_one(shown: list[Impression], workers: int, by_column: bool) -> None:
+def test_merged_worker_metrics_equal_single_worker_metrics(
+    shown: list[Impression], workers: int, by_column: bool
+) -> None:
     column = "seen" if by_column else None
     spec = MetricsSpec(window_s=7, lateness_s=1_000, impressions=True, impression_column=column)
     whole, *own = (ProgressiveMetrics(spec) for _ in range(workers + 1))
@@ -158,7 +160,7 @@ def test_rows_too_far_apart_are_two_impressions_and_memory_is_bounded() -> None:
     assert max(sizes) < 250_000
 
 
-def test_examples_without_an_impression_are_in_none() -> None:
+def test_examples_without_an_impression_id_are_excluded() -> None:
     metrics = ProgressiveMetrics(MetricsSpec(impressions=True, impression_column="seen"))
     update(metrics, [(None, 0.5, True), (1, 0.5, True), (None, 0.5, False)], 0)
     assert measured(metrics).impressions == 1
@@ -167,14 +169,14 @@ def test_examples_without_an_impression_are_in_none() -> None:
         metrics.update(np.zeros(1, np.float32), np.zeros(1, np.float32), np.zeros(1, np.int64))
 
 
-def test_unusable_predictions_are_left_out_of_their_impression() -> None:
+def test_invalid_predictions_are_excluded_from_their_impression() -> None:
     metrics = ProgressiveMetrics(MetricsSpec(impressions=True))
     update(metrics, [(1, 0.5, True), (1, math.nan, False), (1, 0.4, False)], 0)
     assert measured(metrics).gauc == 1.0
     assert metrics.invalid == 1
 
 
-def test_a_state_without_impressions_is_gone_on_from() -> None:
+def test_state_without_ranking_metrics_can_be_resumed() -> None:
     old = ProgressiveMetrics(MetricsSpec())
     update(old, [(1, 0.5, True), (1, 0.4, False)], 0)
     state = old.to_dict()

@@ -27,21 +27,21 @@ COPIED = {
 
 @pytest.mark.parametrize("how", COPIED)
 @pytest.mark.parametrize(("size", "rate"), [(400, 0.3), (6_000, 0.3), (30_000, 0.01)])
-def test_copies_are_detected(how, size, rate):
+def test_duplicate_events_are_detected(how, size, rate):
     random = np.random.default_rng(0)
     rows, labels = random.integers(0, 100 * size, size), random.random(size) < rate
     chosen = COPIED[how](np.arange(size), np.flatnonzero(labels), random)
     assert counted(rows[chosen], labels[chosen]).has_copies()
 
 
-def test_copies_with_numeric_labels_are_detected():
+def test_duplicates_with_numeric_labels_are_detected():
     rows, labels = np.arange(500) % 3, np.random.default_rng(0).normal(size=500)
     assert not counted(rows, labels).has_copies()
     assert counted(np.tile(rows, 2), np.tile(labels, 2)).has_copies()
 
 
 @pytest.mark.parametrize("skew", [1, 4])
-def test_independent_events_are_no_copies(skew):
+def test_independent_events_are_not_flagged_as_duplicates(skew):
     random = np.random.default_rng(0)
     for case in product(
         (2, 50, 200, 1_000, 10**4), (300, 3_000, 30_000), (0.02, 0.4), (0.01, 1, 99)
@@ -54,7 +54,7 @@ def test_independent_events_are_no_copies(skew):
 
 @pytest.mark.parametrize(("users", "days"), [(20, 500), (2_000, 2), (2_000, 7)])
 @pytest.mark.parametrize("rate", [0.02, 0.5])
-def test_observing_every_user_each_day_makes_no_copies(users, days, rate):
+def test_daily_observations_of_each_user_are_not_flagged_as_duplicates(users, days, rate):
     random, rows = np.random.default_rng(0), np.tile(np.arange(users), days)
     rates = random.beta(2 * rate, 2 * (1 - rate), users)
     assert not counted(rows, random.random(len(rows)) < rates[rows]).has_copies()

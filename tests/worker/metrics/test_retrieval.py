@@ -95,13 +95,13 @@ def test_a_saved_state_is_restored_or_reset_with_a_note():
         )
 
 
-def test_the_state_of_a_job_without_top_k_metrics_has_no_new_keys_and_loads():
+def test_state_without_top_k_metrics_has_no_new_keys_and_loads():
     state = ProgressiveMetrics().to_dict()
     assert not {"retrieval", "top_k", "has_labels"} & {*state, *state["spec"]}
     assert ProgressiveMetrics(MetricsSpec(top_k=10)).restore(state) == []
 
 
-def test_a_result_for_some_examples_keeps_only_their_requests():
+def test_subset_of_a_result_keeps_only_its_own_requests():
     sample = sample_of([True, False, True], [False] * 3)._replace(rows=np.array([1, 4, 6]))
     assert BatchResult(np.zeros(8), retrieval=sample).of_first(5).retrieval.rows.tolist() == [1, 4]
     later = sample.among(np.arange(3, 8))

@@ -81,7 +81,7 @@ def test_a_time_series_is_predicted_well_if_the_model_beats_the_last_value():
     assert not verdict_on(measured(labels + 2, labels, numbers=True)).good
 
 
-def test_following_a_drifting_rate_is_no_gain_unless_the_labels_were_delayed():
+def test_tracking_a_drifting_rate_counts_as_a_gain_only_with_delayed_labels():
     is_late = np.arange(N) > N / 2
     labels = np.float32(np.random.default_rng(0).random(N) < np.where(is_late, 0.6, 0.1))
     metrics = measured(np.where(is_late, 0.5, 0.2), labels)

@@ -14,7 +14,7 @@ from trilith.worker.metrics.progressive import MetricsSpec, ProgressiveMetrics
 
 @given(seeds, st.integers(1, 60))
 @settings(max_examples=20)
-def test_a_restored_state_goes_on_as_the_original(seed: int, exact_limit: int) -> None:
+def test_restored_state_continues_like_the_original(seed: int, exact_limit: int) -> None:
     spec = MetricsSpec(
         window_s=30, group_by=("g",), exact_limit=exact_limit, group_capacity=2, frozen_s=None
     )
@@ -44,7 +44,7 @@ def test_a_restored_state_goes_on_as_the_original(seed: int, exact_limit: int) -
         ({"groups": {"g": {"values": ["a"]}}}, "invalid metrics state"),
     ],
 )
-def test_a_state_that_does_not_fit_is_rejected(change: dict[str, object], said: str) -> None:
+def test_incompatible_state_is_rejected(change: dict[str, object], said: str) -> None:
     spec = MetricsSpec(window_s=30, group_by=("g",), frozen_s=None)
     state = fed(spec, 1, 100, []).to_dict()
     metrics = fed(spec, 2, 100, [])
@@ -55,7 +55,7 @@ def test_a_state_that_does_not_fit_is_rejected(change: dict[str, object], said: 
         ProgressiveMetrics.from_dict({}, spec)
 
 
-def test_sums_of_more_cells_than_there_are_bins_are_rejected() -> None:
+def test_sums_with_more_cells_than_bins_are_rejected() -> None:
     state = ProgressiveMetrics(MetricsSpec(total_bins=4, frozen_s=None)).to_dict()
     state["total"] |= {"gaps": b"\x01\x08", "counts": b"\x01\x01"}
     with pytest.raises(MetricsError, match="more sums than these settings allow"):
@@ -82,7 +82,7 @@ def test_sums_of_more_cells_than_there_are_bins_are_rejected() -> None:
         ),
     ],
 )
-def test_what_a_changed_spec_leaves_goes_on_and_the_rest_is_named(
+def test_spec_change_keeps_unaffected_metrics_and_reports_the_reset_ones(
     spec: MetricsSpec, afresh: list[str]
 ) -> None:
     old = fed(MetricsSpec(window_s=30, group_by=("g",), frozen_s=None), 3, 200, [])

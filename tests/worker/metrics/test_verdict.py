@@ -37,20 +37,20 @@ def verdict_on(*hours: tuple[float, int, int]) -> tuple[bool | None, str]:
     return found.good, found.text
 
 
-def test_long_durations_are_no_heaps_of_seconds() -> None:
+def test_long_durations_are_formatted_in_larger_units() -> None:
     assert [seconds(value) for value in (0.25, 1.5, 18_067_240.52, None)] == [
         *("250 ms", "1.50 s", "209 d 02 h", "–")
     ]
 
 
-def test_guessing_costs_the_entropy_of_the_rate() -> None:
+def test_baseline_loss_is_the_entropy_of_the_base_rate() -> None:
     total = measured((0.9, 1_000, 2)).totals()
     assert total.base_rate_log_loss == pytest.approx(entropy(0.002), rel=1e-12)
     constant = measured((0.25, 1_000, 250)).totals()
     assert constant.log_loss == pytest.approx(constant.base_rate_log_loss, rel=1e-6)
 
 
-def test_a_model_that_loses_against_the_rate_is_told_loudly() -> None:
+def test_model_worse_than_the_baseline_gets_a_prominent_warning() -> None:
     good, text = verdict_on((0.5, 1_000, 2), (0.066, 1_000, 2))
     assert good is False
     assert text.startswith("WORSE THAN THE BASE-RATE BASELINE")
@@ -59,26 +59,26 @@ def test_a_model_that_loses_against_the_rate_is_told_loudly() -> None:
     assert "train.initial_bias: -6.2" in text
 
 
-def test_a_model_that_is_good_by_now_is_not_blamed_for_its_first_guesses() -> None:
+def test_verdict_ignores_poor_early_predictions_of_a_now_good_model() -> None:
     good, text = verdict_on((0.99, 100, 1), (0.01, 60, 0), (0.99, 60, 60))
     assert good is None
     assert "better over the latest half" in text
 
 
-def test_a_model_that_has_gone_bad_is() -> None:
+def test_verdict_flags_a_model_that_has_degraded() -> None:
     good, text = verdict_on((0.01, 400, 0), (0.99, 400, 400), (0.3, 300, 5), (0.3, 600, 5))
     assert good is False
     assert text.startswith("WORSE THAN THE BASE-RATE BASELINE over the latest half")
 
 
 @pytest.mark.parametrize("positives", [0, 5])
-def test_one_label_alone_is_no_model(positives: int) -> None:
+def test_model_cannot_be_evaluated_with_only_one_class(positives: int) -> None:
     good, text = verdict_on((0.5, 5, positives))
     assert good is None
     assert "the model cannot be evaluated" in text
 
 
-def test_the_latest_half_is_whole_windows_with_at_least_half_of_the_examples() -> None:
+def test_latest_half_is_whole_windows_covering_at_least_half_the_examples() -> None:
     windows = measured((0.5, 500, 9), (0.5, 100, 8), (0.5, 300, 7), (0.5, 200, 6)).windows()
     latest = latest_half(windows)
     assert latest is not None
@@ -87,7 +87,7 @@ def test_the_latest_half_is_whole_windows_with_at_least_half_of_the_examples() -
     assert latest_half([]) is None
 
 
-def test_windows_together_are_the_total() -> None:
+def test_merged_window_metrics_equal_the_totals() -> None:
     metrics = measured((0.5, 500, 9), (0.1, 100, 8), (0.9, 300, 70))
     whole, total = together([window.metrics for window in metrics.windows()]), metrics.totals()
     assert (whole.examples, whole.positives) == (total.examples, total.positives)

@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from trilith.worker.metrics.summary import MetricSummary
 
 
-def test_a_weight_counts_as_so_many_examples() -> None:
+def test_weight_is_equivalent_to_repeating_the_example() -> None:
     """But for `examples` and `positives`, which are numbers of examples, and a bound of the last digit."""
     spec = MetricsSpec(window_s=30, group_by=("g",), frozen_s=1.0)
     p, y, t, g = examples(3, 200)
@@ -48,7 +48,7 @@ def test_a_weight_counts_as_so_many_examples() -> None:
 
 @given(seeds, st.lists(st.integers(0, 500), max_size=4))
 @settings(max_examples=20)
-def test_weighted_sums_are_the_same_in_any_parts(seed: int, cuts: list[int]) -> None:
+def test_weighted_sums_are_independent_of_how_data_is_split(seed: int, cuts: list[int]) -> None:
     """Whether parts have weights of their own or none, are merged, or saved in between."""
     spec = MetricsSpec(window_s=30, group_by=("g",), exact_limit=20)
     p, y, t, g = examples(seed, 200)

@@ -9,7 +9,7 @@ from trilith.worker.metrics.auc import exact_auc
 from trilith.worker.metrics.progressive import MetricsSpec, ProgressiveMetrics
 
 
-def test_closed_windows_add_up_with_an_auc_between_theirs() -> None:
+def test_combined_auc_of_closed_windows_lies_between_their_aucs() -> None:
     spec = MetricsSpec(window_s=30)
     early, late, whole = (ProgressiveMetrics(spec) for _ in range(3))
     p, y, t, _ = examples(1, 100)
@@ -37,7 +37,7 @@ def one(metrics: ProgressiveMetrics, second: float) -> list[tuple[int, int]]:
     return [(w.begin_us // SECOND, w.metrics.examples) for w in closed]
 
 
-def test_windows_close_as_the_event_clock_passes_them_and_count_the_late() -> None:
+def test_windows_close_by_event_time_and_count_late_examples() -> None:
     metrics = ProgressiveMetrics(MetricsSpec(window_s=10, lateness_s=5))
     assert one(metrics, 1) == []
     assert one(metrics, 12) == []
@@ -57,7 +57,7 @@ def test_only_the_latest_windows_are_kept() -> None:
     assert [w.begin_us // SECOND for w in metrics.windows()] == [7, 8, 9]
 
 
-def test_a_window_beyond_the_exact_limit_says_how_far_its_auc_may_be_off() -> None:
+def test_window_beyond_the_exact_limit_reports_its_auc_error_bound() -> None:
     p, y, t, _ = examples(5, 400)
     metrics = ProgressiveMetrics(MetricsSpec(window_s=1_000, exact_limit=100))
     metrics.update(p, y, t)

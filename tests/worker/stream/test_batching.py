@@ -61,7 +61,7 @@ merged_times = st.lists(st.lists(st.integers(0, 9), max_size=15), max_size=4)
 
 
 @given(merged_times, chunk_sizes, chunk_sizes, st.integers(1, 20))
-def test_batches_do_not_depend_on_how_the_stream_comes_in_pieces(
+def test_batches_do_not_depend_on_stream_chunking(
     lists: list[list[int | None]], chunks: list[int], others: list[int], batch: int
 ) -> None:
     times = {f"p{number}": times for number, times in enumerate(lists)}
@@ -84,7 +84,7 @@ def contents(batch: MicroBatch) -> tuple[object, ...]:
 
 
 @given(merged_times, bad, st.lists(st.integers(0, 60), max_size=5))
-def test_a_batch_that_is_cut_and_joined_is_the_same(
+def test_splitting_and_joining_a_batch_round_trips(
     lists: list[list[int | None]], bad: frozenset[int], cuts: list[int]
 ) -> None:
     source = timed_source({f"p{number}": times for number, times in enumerate(lists)}, [4], bad)
@@ -100,7 +100,7 @@ def test_a_batch_that_is_cut_and_joined_is_the_same(
 
 
 @given(merged_times, bad, chunk_sizes, st.integers(1, 9), st.integers(1, 5))
-def test_batches_that_come_as_one_are_the_same_once_split(
+def test_batches_read_together_split_into_the_same_batches(
     lists: list[list[int | None]], bad: frozenset[int], chunks: list[int], size: int, at_once: int
 ) -> None:
     source = timed_source({f"p{number}": times for number, times in enumerate(lists)}, chunks, bad)
@@ -170,7 +170,7 @@ def test_padding_takes_a_fraction_of_a_batch_for_any_chunking(
     assert borders(list(reader.read(["p"], ()))) == [*expected, (begin, 61)]
 
 
-def test_what_was_read_before_an_error_comes_first() -> None:
+def test_records_read_before_an_error_are_delivered_first() -> None:
     source = ListSource({"p": 12}, [4], breaks={"p": 10})
     stream = reader_of(source, 7).read(["p"], ())
     assert next(stream).end == 7
@@ -188,7 +188,7 @@ def test_a_source_that_skips_records_is_an_error() -> None:
         read(Skipping({"p": 10}), 7)
 
 
-def test_leaving_early_closes_the_source() -> None:
+def test_early_exit_closes_the_source() -> None:
     source = timed_source({"p": list(range(100)), "q": list(range(100))})
     stream = reader_of(source, 10).read(["p", "q"], ())
     next(stream)
@@ -197,7 +197,7 @@ def test_leaving_early_closes_the_source() -> None:
     assert source.open_reads == 0
 
 
-def test_a_stream_that_ends_where_it_begins_is_not_read() -> None:
+def test_empty_range_is_not_read() -> None:
     reads = []
 
     def pieces() -> Iterator[MicroBatch]:

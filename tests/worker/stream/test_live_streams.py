@@ -99,7 +99,7 @@ times_of_partitions = st.lists(
     batch_size=st.integers(1, 7),
     max_jump_us=st.none() | st.just(3 * HOUR),
 )
-def test_every_record_that_arrives_is_read_once_and_in_the_order_of_its_partition(
+def test_every_record_is_read_once_in_partition_order(
     times: list[list[int]],
     there: int,
     arrivals: list[int],
@@ -123,7 +123,7 @@ def test_every_record_that_arrives_is_read_once_and_in_the_order_of_its_partitio
     batch_size=st.integers(1, 7),
     max_jump_us=st.none() | st.just(3 * HOUR),
 )
-def test_history_comes_in_the_batches_of_a_finished_stream(
+def test_backlog_is_batched_like_a_finite_stream(
     times: list[list[int]], chunk: int, batch_size: int, max_jump_us: int | None
 ) -> None:
     source = growing(times, 12, [], chunk)
@@ -139,7 +139,7 @@ def test_history_comes_in_the_batches_of_a_finished_stream(
     ]
 
 
-def test_a_quiet_partition_does_not_hold_the_others_up() -> None:
+def test_idle_partition_does_not_block_other_partitions() -> None:
     source = growing([[1, 2, 3], [1, 5, 6, 7]], 1, [0, 3, 0, 0, 2], 8)
     found = followed(source, 100, None)
     assert order_of(found)[:5] == [("p0", 0), ("p1", 0), ("p1", 1), ("p1", 2), ("p1", 3)]
@@ -150,7 +150,7 @@ def test_records_do_not_wait_for_a_full_batch() -> None:
     assert [len(batch.places) for batch in followed(source, 1_000, None)] == [4, 5]
 
 
-def test_what_some_shard_has_and_is_gone_from_a_live_stream_is_counted_as_lost() -> None:
+def test_missing_records_needed_by_a_lagging_shard_are_counted_as_lost() -> None:
     source = growing([[1, 2, 3]], 3, [], 8)
     reader = StreamReader(
         source, TIMED, columns=("value",), batch_size=10, is_over=lambda: source.waits > 0
@@ -188,7 +188,7 @@ def test_an_idle_stream_is_polled_less_often_unless_it_is_retried(
 
 
 @pytest.mark.parametrize("is_lacking", [False, True])
-def test_a_file_system_that_fails_for_two_minutes_costs_no_record(is_lacking: bool) -> None:
+def test_two_minute_file_system_outage_loses_no_records(is_lacking: bool) -> None:
     """Neither those that come next, nor those that only some shard has."""
     source = growing([[1, 2, 3, 4, 5], [1, 2]], 5, [], 2)
     read, within_two_minutes = source.read, 120 / 0.01  # a file is waited for that long at a time
@@ -209,7 +209,7 @@ def test_a_file_system_that_fails_for_two_minutes_costs_no_record(is_lacking: bo
     assert not [record for batch in found for record in batch.invalid_records]
 
 
-def test_what_some_shard_has_is_waited_for_while_nobody_answers() -> None:
+def test_records_needed_by_a_lagging_shard_are_awaited_during_a_source_outage() -> None:
     """As where a broker is away when a worker takes its partitions over."""
     source = growing([[1, 2, 3, 4, 5]], 5, [], 2)
     read_on = source.read

@@ -79,7 +79,7 @@ def one_by_one(
     place=st.integers(0, 9),
 )
 @settings(max_examples=400)
-def test_the_earliest_head_is_next_however_partitions_are_read(
+def test_merge_yields_the_earliest_record_for_any_read_pattern(
     lists: list[list[int | None]],
     begins: list[int],
     slack: list[int | None],
@@ -133,7 +133,7 @@ def follow_one_another(found: Sequence[MicroBatch], place: int) -> None:
 
 @given(st.lists(disordered, min_size=33, max_size=45), st.integers(1, 5))
 @settings(max_examples=30)
-def test_more_partitions_than_may_be_open_at_once_make_no_difference(
+def test_open_partition_limit_does_not_change_the_merge(
     lists: list[list[int | None]], chunk: int
 ) -> None:
     times = in_rows(lists)
@@ -145,7 +145,7 @@ def test_more_partitions_than_may_be_open_at_once_make_no_difference(
     assert source.most_open <= 33
 
 
-def test_a_partition_is_not_opened_before_its_time() -> None:
+def test_partition_is_not_opened_before_it_is_needed() -> None:
     times: Times = {f"day-{day}": [day * 100 + i for i in range(50)] for day in range(60)}
     source = timed_source(times, [7])
     earliest = {name: day * 100 for day, name in enumerate(times)}
@@ -153,7 +153,7 @@ def test_a_partition_is_not_opened_before_its_time() -> None:
     assert source.most_open <= 2
 
 
-def test_leaving_early_closes_the_source() -> None:
+def test_early_exit_closes_the_source() -> None:
     source = timed_source({"a": list(range(99)), "b": list(range(99))})
     stream = merged(feeds_of(source, {}, {"a": 0, "b": 0}), 0)
     for _ in range(3):
@@ -168,7 +168,7 @@ def test_leaving_early_closes_the_source() -> None:
     lists=st.lists(st.lists(st.integers(0, 12), min_size=12, max_size=12), min_size=3, max_size=3),
     chunk=st.integers(1, 5),
 )
-def test_a_partition_that_breaks_off_leaves_the_others_going(
+def test_failed_partition_does_not_stop_other_partitions(
     breaks: dict[str, int], lists: list[list[int | None]], chunk: int
 ) -> None:
     times = in_rows(lists)

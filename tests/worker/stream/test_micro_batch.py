@@ -6,7 +6,7 @@ from tests.worker.streams import read, timed_source, whole
 from trilith.worker.stream.skip_ranges import drop_skipped
 
 
-def test_both_halves_account_for_each_of_their_records() -> None:
+def test_both_halves_of_a_split_batch_account_for_all_records() -> None:
     source = timed_source({"a": range(9), "b": range(3, 9)}, bad=frozenset({1, 5}))
     [batch] = drop_skipped(read(source, 99), {"a": ((2, 4), (7, 8)), "b": ((0, 2),)})
     assert batch.skipped == 5

@@ -41,7 +41,7 @@ def learned(batches: Sequence[MicroBatch], batch_size: int | None = None) -> lis
     return list(prepare(iter(batches), SAMPLED, ManualClock(), size_at))
 
 
-def test_all_positives_and_a_share_of_the_negatives_are_left_and_count_for_all() -> None:
+def test_sampling_keeps_all_positives_and_reweights_the_kept_negatives() -> None:
     log = records(0, 2_000)
     [batch] = learned([log])
     labels, weights = batch.batch.labels, batch.batch.weights
@@ -58,9 +58,7 @@ def test_all_positives_and_a_share_of_the_negatives_are_left_and_count_for_all()
 
 @given(cuts=st.lists(st.integers(1, 119), max_size=5, unique=True), batch_size=st.integers(7, 50))
 @settings(max_examples=30)
-def test_a_record_is_kept_or_left_out_whatever_batch_it_comes_in(
-    cuts: list[int], batch_size: int
-) -> None:
+def test_sampling_decision_is_independent_of_batching(cuts: list[int], batch_size: int) -> None:
     borders = [0, *sorted(cuts), 120]
     parts = [records(a, b) for a, b in pairwise(borders)]
     whole = learned([records(0, 120)])[0].records.places
@@ -68,7 +66,7 @@ def test_a_record_is_kept_or_left_out_whatever_batch_it_comes_in(
         assert np.concatenate([batch.records.places for batch in found]).tolist() == whole.tolist()
 
 
-def test_what_is_served_is_corrected_and_what_is_learned_is_not() -> None:
+def test_sampling_correction_applies_to_serving_but_not_training() -> None:
     sampling = NegativeSampling(RATE, "log_odds")
     layout = EXAMPLES.features.layout
     model = pipeline_of(
@@ -89,14 +87,14 @@ def test_what_is_served_is_corrected_and_what_is_learned_is_not() -> None:
     np.testing.assert_allclose(sigmoid(serving), sampling.predictions(sigmoid(learning)), rtol=1e-5)
 
 
-def test_partitions_and_items_of_a_record_draw_lots_of_their_own() -> None:
+def test_sampling_keys_are_distinct_across_partitions_and_items() -> None:
     first, second = records(0, 50), records(0, 50, partition="q")
     assert not set(keys_of_rows(first)) & set(keys_of_rows(second))
     twice = replace(first, places=np.repeat(first.places[:25], 2))
     assert len(set(keys_of_rows(twice))) == 50
 
 
-def test_keys_go_by_offset_where_partitions_are_merged() -> None:
+def test_sampling_keys_depend_on_offsets_in_merged_partitions() -> None:
     rng = np.random.default_rng(3)
     first, other = records(0, 30), records(0, 20, partition="q")
     origins = rng.permutation(np.repeat([0, 1], [30, 20])).astype(np.int32)
@@ -132,7 +130,9 @@ def rows_of(chunks: Sequence[EventChunk]) -> list[tuple[int, int, int]]:
 
 @given(begin=st.integers(0, 799), sizes=st.lists(st.integers(1, 60), min_size=1, max_size=4))
 @settings(max_examples=50)
-def test_drawn_negatives_are_the_same_from_wherever_one_reads(begin: int, sizes: list[int]) -> None:
+def test_sampled_negatives_are_independent_of_the_start_offset(
+    begin: int, sizes: list[int]
+) -> None:
     found, whole = drawn(begin, sizes), drawn(0, [200])
     assert rows_of(found) == [row for row in rows_of(whole) if row[0] >= begin]
     at = begin
@@ -144,7 +144,7 @@ def test_drawn_negatives_are_the_same_from_wherever_one_reads(begin: int, sizes:
     assert at == 800
 
 
-def test_each_record_has_others_items_from_the_pool_beside_it() -> None:
+def test_each_record_gets_negatives_from_the_pool_of_recent_items() -> None:
     rows = rows_of(drawn(0, [64]))
     own = {offset // 4: value for offset, value, label in rows if label == 1}
     assert own == {i: i for i in range(200) if i not in BAD}

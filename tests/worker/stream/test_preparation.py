@@ -50,7 +50,7 @@ def check(batch: Prepared, original: MicroBatch, bad: set[int]) -> None:
 
 
 @given(bad=st.sets(st.integers(0, 29), max_size=30))
-def test_bad_values_are_in_neither(bad: set[int]) -> None:
+def test_invalid_records_are_excluded_from_the_prepared_batch(bad: set[int]) -> None:
     raw = changed(records(100, 130), "click", dict.fromkeys(bad, 7))
     [batch] = prepare([raw], EXAMPLES, ManualClock(5))
     check(batch, raw, {100 + row for row in bad})
@@ -62,7 +62,7 @@ def test_bad_values_are_in_neither(bad: set[int]) -> None:
     timeless=st.just(set()) | st.sets(st.integers(0, 29), max_size=9),
     size=st.integers(1, 31),
 )
-def test_batches_prepared_together_are_those_prepared_alone(
+def test_preparing_batches_together_equals_preparing_them_separately(
     bad: set[int], timeless: set[int], size: int
 ) -> None:
     raw = changed(records(100, 130), "click", dict.fromkeys(bad, 7))
@@ -99,14 +99,14 @@ def test_batches_without_rows_keep_their_spans() -> None:
     check(second, nothing_good, {4, 5, 6, 7})
 
 
-def test_a_stream_without_times_takes_them_from_the_places() -> None:
+def test_stream_without_timestamps_derives_event_time_from_offsets() -> None:
     examples = replace(EXAMPLES, event_time=OffsetClock(start_us=7, step_us=10))
     [batch] = prepare([records(3, 6)], examples, ManualClock())
     assert batch.batch.event_ts_us.tolist() == [37, 47, 57]
 
 
 @given(absurd=st.sets(st.integers(0, 11), max_size=11))
-def test_a_time_that_is_not_believed_is_that_of_the_record_before(absurd: set[int]) -> None:
+def test_implausible_timestamp_is_replaced_by_the_previous_records(absurd: set[int]) -> None:
     raw = records(0, 12)
     times = raw.event_ts_us.copy()
     times[list(absurd)] = NO_TIME
@@ -117,14 +117,14 @@ def test_a_time_that_is_not_believed_is_that_of_the_record_before(absurd: set[in
     assert (batch.retimed, batch.records.invalid_records) == (len(absurd), ())
 
 
-def test_a_batch_without_any_believed_time_is_rejected() -> None:
+def test_batch_without_any_plausible_timestamp_is_rejected() -> None:
     raw = records(0, 3)
     [batch] = prepare([replace(raw, event_ts_us=np.full(3, NO_TIME))], EXAMPLES, ManualClock())
     assert (batch.batch.size, batch.retimed) == (0, 0)
     assert {r.reason for r in batch.records.rejected} == {TOO_FAR_AHEAD}
 
 
-def test_each_batch_is_stamped_when_it_was_read() -> None:
+def test_each_batch_is_stamped_with_its_read_time() -> None:
     clock = ManualClock(1)
     stamps = []
     for batch in prepare([records(0, 2), records(2, 4)], EXAMPLES, clock):

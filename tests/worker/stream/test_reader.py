@@ -95,7 +95,7 @@ def resumed(
     chunks=chunk_sizes,
     batch=batch_sizes,
 )
-def test_one_log_gives_the_same_batches_however_it_is_divided(
+def test_log_gives_the_same_batches_for_any_partitioning(
     gaps: list[int], cuts: list[int], owners: list[int], chunks: list[int], batch: int
 ) -> None:
     """As one partition, as successive ones, or dealt to several hosts."""
@@ -124,7 +124,7 @@ def test_one_log_gives_the_same_batches_however_it_is_divided(
     bad=st.frozensets(st.integers(0, 24), max_size=4),
 )
 @settings(max_examples=300)
-def test_a_resumed_stream_gives_each_shard_the_same_batches_that_it_lacks(
+def test_resumed_stream_replays_the_same_missing_batches_to_each_shard(
     times: Times, ends: list[int], chunks: list[int], batch: int, bad: frozenset[int]
 ) -> None:
     first = read(timed_source(times, [5], bad), batch, JUMP)
@@ -156,7 +156,7 @@ def positions_after(batches: Sequence[MicroBatch]) -> Positions:
     batch=batch_sizes,
 )
 @settings(max_examples=300)
-def test_wherever_shards_stand_each_gets_the_rest_of_every_partition_once(
+def test_each_shard_gets_its_remaining_records_once_from_any_position(
     times: Times, states: list[Positions], chunks: list[int], batch: int
 ) -> None:
     """Also where several workers have fed them, and no shard is ahead of another in all."""
@@ -195,7 +195,7 @@ def rest_of(times: Mapping[str, Sequence[object]], state: Positions) -> dict[str
     ends=st.lists(st.integers(0, 40), min_size=1, max_size=3),
     batch=batch_sizes,
 )
-def test_a_partition_that_has_turned_up_since_disturbs_nothing(
+def test_newly_added_partition_does_not_disrupt_resuming(
     times: Times, new: list[int | None], ends: list[int], batch: int
 ) -> None:
     """However early its times, and wherever its name sorts."""
@@ -220,7 +220,7 @@ def test_a_partition_that_has_turned_up_since_disturbs_nothing(
     left=st.integers(0, 25),
     batch=batch_sizes,
 )
-def test_what_some_shard_has_and_cannot_be_read_again_is_told_and_passed(
+def test_records_that_cannot_be_reread_are_reported_as_lost_and_skipped(
     times: Times, ends: list[int], left: int, batch: int
 ) -> None:
     """A partition has vanished, or breaks off before where a shard stands; the others are read whole."""
@@ -268,7 +268,7 @@ def test_a_bad_first_line_opens_no_partition_early() -> None:
     "begin_absurd", [["day-0"], ["day-1", "day-2"], ["day-0", "day-1", "day-2"]]
 )
 @pytest.mark.parametrize("burst", [1, 20, 400])
-def test_a_partition_that_begins_with_absurd_times_comes_in_its_turn(
+def test_partition_starting_with_implausible_timestamps_is_read_in_order(
     begin_absurd: list[str], burst: int
 ) -> None:
     times: Times = {f"day-{day}": [day * DAY + i for i in range(1_500)] for day in range(4)}

@@ -49,7 +49,7 @@ def earlier_of(batches: Sequence[Prepared]) -> list[int]:
 
 
 @given(offset=st.integers(0, 1 << 40), share=st.floats(0.001, 0.5))
-def test_a_record_brings_only_what_came_before_its_block(offset: int, share: float) -> None:
+def test_replayed_records_always_precede_the_current_block(offset: int, share: float) -> None:
     block = block_of("p", offset)
     if block is None:
         assert offset < BEGIN
@@ -62,7 +62,7 @@ def test_a_record_brings_only_what_came_before_its_block(offset: int, share: flo
     assert run.end - run.begin == round((block.end - block.begin) * share / (1 - share))
 
 
-def test_the_same_is_replayed_however_the_stream_is_cut() -> None:
+def test_replay_is_independent_of_batch_boundaries() -> None:
     whole = replayed([BEGIN, END])
     expected = earlier_of(whole)
     assert len(expected) == (END - BEGIN) * SHARE / (1 - SHARE)
@@ -75,7 +75,7 @@ def test_the_same_is_replayed_however_the_stream_is_cut() -> None:
 
 
 @pytest.mark.system
-def test_what_is_replayed_is_learned_from_and_counts_nowhere() -> None:
+def test_replayed_records_are_trained_on_but_not_counted() -> None:
     def learned(batches: Sequence[Prepared]) -> tuple[LonelyWorker, str]:
         shard = make_shard()
         worker = LonelyWorker([shard])
@@ -96,7 +96,9 @@ def test_the_first_batch_is_predicted_as_without_replay() -> None:
     assert other.ledger.metrics.to_dict() == plain.ledger.metrics.to_dict()
 
 
-def test_what_is_gone_is_not_replayed_and_said_once(caplog: pytest.LogCaptureFixture) -> None:
+def test_deleted_records_are_not_replayed_and_are_logged_once(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
     def gone(span: Span) -> Batch:
         raise SourceError(span.partition, span.begin, "deleted")
 
@@ -107,7 +109,7 @@ def test_what_is_gone_is_not_replayed_and_said_once(caplog: pytest.LogCaptureFix
 
 
 @pytest.mark.parametrize("share", [0.0, 0.51, float("nan")])
-def test_a_share_that_cannot_be_is_rejected(share: float) -> None:
+def test_invalid_replay_share_is_rejected(share: float) -> None:
     with pytest.raises(SourceSpecError, match="set it above 0 and up to"):
         ReplaySpec(share)
 
@@ -123,7 +125,7 @@ class Emptied:
         return iter(())
 
 
-def test_records_that_are_gone_without_a_word_are_an_error_that_replay_knows() -> None:
+def test_silently_deleted_records_raise_a_source_error_on_replay() -> None:
     plan = plan_of(Job(source=Emptied()))
     with pytest.raises(SourceError, match="no longer holds these records"):
         stream._examples(plan, ManualClock(), {}, Span("p", 20, 30))

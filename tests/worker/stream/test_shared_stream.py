@@ -36,7 +36,7 @@ def in_threads(*bodies: Callable[[], object]) -> None:
         assert not thread.is_alive()
 
 
-def test_each_follower_gets_every_item_once_and_none_is_made_twice() -> None:
+def test_each_follower_gets_every_item_once_and_items_are_produced_once() -> None:
     made: list[int] = []
 
     def items() -> Iterator[int]:
@@ -52,7 +52,7 @@ def test_each_follower_gets_every_item_once_and_none_is_made_twice() -> None:
     assert stream.is_over
 
 
-def test_nobody_gets_far_ahead_and_one_that_leaves_is_not_waited_for() -> None:
+def test_follower_lead_is_bounded_and_departed_followers_are_not_awaited() -> None:
     made: list[int] = []
 
     def items() -> Iterator[int]:
@@ -77,7 +77,7 @@ def test_nobody_gets_far_ahead_and_one_that_leaves_is_not_waited_for() -> None:
     assert [*stream.follow(2, never)] == [*range(100)]
 
 
-def test_what_reading_raises_reaches_each_follower_after_all_that_came_before() -> None:
+def test_read_error_reaches_each_follower_after_all_earlier_items() -> None:
     def items() -> Iterator[int]:
         yield from range(5)
         raise OSError("torn off")
@@ -91,7 +91,7 @@ def test_what_reading_raises_reaches_each_follower_after_all_that_came_before() 
         assert got == [*range(5)]
 
 
-def test_one_who_waits_ends_once_it_is_left() -> None:
+def test_waiting_follower_exits_when_canceled() -> None:
     stream = shared(iter(range(100)), 2, most_ahead=4)
     left = threading.Event()
     got: list[int] = []
@@ -103,7 +103,7 @@ def test_one_who_waits_ends_once_it_is_left() -> None:
     assert [*stream.follow(1, never)] == [*range(100)]
 
 
-def test_no_more_are_at_work_than_may_be_and_all_get_everything() -> None:
+def test_concurrency_limit_holds_and_all_followers_get_every_item() -> None:
     """Also where the fastest must wait for the slowest, who has no turn yet."""
     shared = SharedStream(
         iter(range(200)), followers=6, most_ahead=1, at_work=2, processor_s=lambda: 0.0

@@ -36,7 +36,7 @@ def skipped_offsets(skips: Skips, partition: str) -> set[int]:
     chunks=st.lists(st.integers(1, 17), min_size=1, max_size=4),
     times=st.lists(st.integers(0, 9), min_size=2 * SIZE, max_size=2 * SIZE),
 )
-def test_batches_are_those_without_skips_minus_the_skipped_records(
+def test_batches_with_skips_equal_the_original_batches_minus_skipped_records(
     skips: Skips, bad: frozenset[int], batch: int, chunks: list[int], times: list[int]
 ) -> None:
     source = timed_source({"p": times[:SIZE], "q": times[SIZE:-7]}, chunks, bad)
@@ -74,7 +74,7 @@ def test_a_delayed_label_is_skipped_by_the_event_time_of_its_record() -> None:
     assert sorted(values) == sorted([0, 1, 7, 8, 9] * 2)
 
 
-def test_leaving_early_closes_the_source() -> None:
+def test_early_exit_closes_the_source() -> None:
     source = ListSource({"p": 100})
     stream = drop_skipped(reader_of(source, 10).read(["p"], ()), {"p": ((0, 5),)})
     next(stream)
@@ -84,7 +84,7 @@ def test_leaving_early_closes_the_source() -> None:
 
 
 @given(st.lists(skips_of, max_size=3))
-def test_a_union_skips_what_any_of_its_parts_does(several: list[Skips]) -> None:
+def test_union_skips_records_in_any_of_its_ranges(several: list[Skips]) -> None:
     together = union(*several)
     for partition in ("p", "q"):
         expected = set().union(*(skipped_offsets(skips, partition) for skips in several))
@@ -96,9 +96,7 @@ def test_a_union_skips_what_any_of_its_parts_does(several: list[Skips]) -> None:
 
 
 @given(skips_of, skips_of)
-def test_a_difference_skips_what_the_first_does_and_the_second_does_not(
-    one: Skips, other: Skips
-) -> None:
+def test_difference_skips_records_only_in_the_first_range(one: Skips, other: Skips) -> None:
     found = difference(one, other)
     for partition in ("p", "q"):
         expected = skipped_offsets(one, partition) - skipped_offsets(other, partition)

@@ -70,13 +70,13 @@ def test_batches_hold_whole_slates_however_the_stream_is_read(offsets, chunks, b
             assert size >= REACH or all(other < batch.end for other in mates)
 
 
-def test_slates_that_overlap_without_end_are_reported_once(caplog):
+def test_endlessly_overlapping_slates_are_reported_once(caplog):
     found = batches_of([0, 1] * 20, [7], 4)
     assert [batch.end for batch in found] == [8, 16, 24, 32, 40]
     assert caplog.text.count("slates overlap") == 1
 
 
-def test_a_record_without_a_value_falls_back_on_the_next_column_or_is_alone():
+def test_missing_slate_id_falls_back_to_the_next_column_or_a_singleton_slate():
     columns = pa.record_batch(
         {"a": ["7", None, "7", None, None, None], "b": [1, 7, 2, 7, None, None]}
     )
@@ -85,7 +85,7 @@ def test_a_record_without_a_value_falls_back_on_the_next_column_or_is_alone():
 
 
 @pytest.mark.system
-def test_mixed_slates_see_the_statistics_of_their_first_record_and_count_once():
+def test_interleaved_slates_use_their_first_records_statistics_and_count_once():
     pages = [Page(0, 1, (1, 2), ((1,), (0,))), Page(0, 1, (1, 2), ((0,), (1,)))]
     pages.append(replace(pages[0], seconds=4))
     stream = Stream({"p": pages}, "impression", statistics={"of": ["user", "item"]})

@@ -47,7 +47,7 @@ def read_to_quiet(source: TornSource, unread: ReadFailures) -> int:
     return sum(batch.end - batch.begin for batch in reader.read([*source.sizes], [{}]))
 
 
-def test_a_partition_that_breaks_off_is_told_of_until_it_is_tried_anew() -> None:
+def test_partition_failure_is_reported_until_the_next_attempt() -> None:
     source = TornSource({"a": 8, "b": 8}, breaks={"b": 4})
     unread = ReadFailures(source)
     assert unread() is None
@@ -59,6 +59,6 @@ def test_a_partition_that_breaks_off_is_told_of_until_it_is_tried_anew() -> None
     assert unread() is None
 
 
-def test_a_source_that_cannot_be_reached_says_so_itself() -> None:
+def test_unreachable_source_reports_its_own_failure() -> None:
     source = TornSource({"a": 8}, away="no broker answers")
     assert ReadFailures(source)() == "no broker answers"

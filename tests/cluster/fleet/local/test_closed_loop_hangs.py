@@ -21,7 +21,9 @@ from trilith.ingest.joiner.store import JoinStore
 
 
 @pytest.mark.system
-def test_a_joiner_that_cannot_open_its_streams_is_told_of(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_joiner_that_cannot_open_its_streams_is_reported_as_stalled(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr(closed_loop, "_OPEN_S", 0.01)
     clock, requested, answers = ManualClock(), threading.Event(), threading.Event()
 

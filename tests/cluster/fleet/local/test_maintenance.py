@@ -39,7 +39,7 @@ def keeping_one(job: Job) -> Plan:
 
 
 @pytest.mark.parametrize("shards", [2, 3])
-def test_pruning_spares_what_a_run_goes_on_from(shards: int, tmp_path: Path) -> None:
+def test_pruning_keeps_the_checkpoint_that_a_run_resumes_from(shards: int, tmp_path: Path) -> None:
     """Blocks of the checkpoint asked for, or bases cut anew from it, before anything is learned."""
     job = Job("fm", shards=2, store=tmp_path / "store")
     Operated(job).to_the_end()
@@ -62,9 +62,7 @@ def test_pruning_spares_what_a_run_goes_on_from(shards: int, tmp_path: Path) -> 
         assert run.digest() == whole["digest"]
 
 
-def test_pruning_waits_while_shards_are_cut_anew(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_pruning_waits_for_resharding(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     job = Job("fm", store=tmp_path / "store")
     whole = Operated(replace(job, store=None, shards=3)).to_the_end()
     threads: list[threading.Thread] = []
@@ -91,7 +89,7 @@ def test_pruning_waits_while_shards_are_cut_anew(
     assert again.to_the_end()["digest"] == found["digest"]
 
 
-def test_bases_of_a_resharding_that_failed_are_nobody_elses(
+def test_base_snapshots_of_a_failed_resharding_are_never_reused(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """They are written under a generation that nothing else is written at."""
@@ -123,7 +121,7 @@ def test_bases_of_a_resharding_that_failed_are_nobody_elses(
     assert Operated(job).to_the_end() == whole
 
 
-def test_a_resharding_that_cannot_be_committed_fails_and_keeps_the_old_shards(
+def test_resharding_with_a_failed_commit_keeps_the_old_shards(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     job = Job("counting", shards=2, store=tmp_path / "store")

@@ -35,7 +35,7 @@ if TYPE_CHECKING:
 pytestmark = pytest.mark.system
 
 
-def test_what_an_operator_does_is_in_the_log(tmp_path: Path) -> None:
+def test_operator_actions_are_logged(tmp_path: Path) -> None:
     def operate(run: LocalRun) -> None:
         target = run.target
         with state_still(run):
@@ -73,7 +73,7 @@ def test_what_an_operator_does_is_in_the_log(tmp_path: Path) -> None:
         assert re.fullmatch(rf"operator: {pattern} \(\d+\.\d\d s\)", line), line
 
 
-def test_who_reads_the_store_holds_up_nobody_who_restores(tmp_path: Path) -> None:
+def test_store_readers_do_not_block_a_restore(tmp_path: Path) -> None:
     def read(run: LocalRun) -> None:
         with state_still(run):
             store = run.coordinator.job.store.checkpoints("a test")
@@ -86,7 +86,7 @@ def test_who_reads_the_store_holds_up_nobody_who_restores(tmp_path: Path) -> Non
     assert not run.errors, run.errors
 
 
-def test_a_replaced_leader_seals_and_learns_nothing_more() -> None:
+def test_replaced_leader_stops_sealing_and_training() -> None:
     def fail_over(run: LocalRun) -> None:
         leaders, term = run.coordinator.job.leaders, run.coordinator.job.term
         before = leaders.of(1)
@@ -116,7 +116,7 @@ def told_of(progress: RunProgress) -> tuple[str, bool]:
 
 
 @pytest.mark.parametrize("what", ["training", "publishing"])
-def test_pausing_changes_nothing_of_what_is_learned(what: str, tmp_path: Path) -> None:
+def test_pausing_does_not_change_the_trained_model(what: str, tmp_path: Path) -> None:
     # With a store, a pause of publishing commits a checkpoint, which lets the worker finish the stream.
     job = Job("fm", shards=2, store=tmp_path / "store" if what == "training" else None)
     whole = Operated(replace(job, store=None)).to_the_end()
@@ -143,7 +143,7 @@ def test_pausing_changes_nothing_of_what_is_learned(what: str, tmp_path: Path) -
     assert run.run.target.status().paused == ()
 
 
-def test_what_was_not_published_is_caught_up_with_in_one_block() -> None:
+def test_replica_catches_up_on_unpublished_updates_in_one_block() -> None:
     def pause(run: LocalRun) -> list[tuple[int, int]]:
         run.target.pause("publishing")
         [replica] = run.fleet.replica_processes
@@ -171,7 +171,7 @@ def test_what_was_not_published_is_caught_up_with_in_one_block() -> None:
     assert not run.errors, run.errors
 
 
-def test_a_snapshot_is_aligned_and_stays(tmp_path: Path) -> None:
+def test_snapshot_is_aligned_and_retained(tmp_path: Path) -> None:
     job = Job("fm", shards=2, store=tmp_path / "store")
 
     def snapshot(run: LocalRun) -> Checkpoint:
@@ -197,7 +197,7 @@ def test_a_snapshot_is_aligned_and_stays(tmp_path: Path) -> None:
     assert found.to_the_end() == whole
 
 
-def test_an_operator_sees_tables_rows_and_slots() -> None:
+def test_operator_can_inspect_tables_rows_and_slots() -> None:
     job = Job("fm", shards=2, ttl_s=50, admission=AdmitAfter(2))
 
     def look(run: LocalRun) -> None:
@@ -231,7 +231,7 @@ def test_an_operator_sees_tables_rows_and_slots() -> None:
     assert not run.errors, run.errors
 
 
-def test_without_a_store_its_operations_say_so() -> None:
+def test_store_operations_report_that_the_job_has_no_store() -> None:
     requested = {
         2: lambda run: run.target.checkpoints(),
         3: lambda run: run.target.create_snapshot("x"),
@@ -245,7 +245,7 @@ def test_without_a_store_its_operations_say_so() -> None:
     assert len(run.errors) == 5
 
 
-def test_a_run_that_has_ended_rejects_in_time() -> None:
+def test_finished_run_rejects_operations_promptly() -> None:
     run = Operated(Job("fm", records=600))
     run.to_the_end()
     with pytest.raises(JobBusyError):

@@ -80,7 +80,7 @@ def examples(run: LocalRun) -> int:
     return run.target.status().examples
 
 
-def test_operators_are_answered_and_epochs_sealed_meanwhile(tmp_path: Path) -> None:
+def test_admin_calls_and_sealing_continue_while_the_source_is_idle(tmp_path: Path) -> None:
     source = QuietSource()
     job = Job("fm", shards=2, source=source, store=tmp_path / "store")
     whole = Operated(replace(job, source=_STREAM, store=None)).to_the_end()
@@ -110,7 +110,7 @@ def test_operators_are_answered_and_epochs_sealed_meanwhile(tmp_path: Path) -> N
         assert run.digest() == whole["digest"]
 
 
-def test_a_stop_is_heeded_while_the_source_blocks(
+def test_stop_works_while_the_source_blocks(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     source, stop = QuietSource(), threading.Event()
@@ -133,7 +133,7 @@ def test_a_stop_is_heeded_while_the_source_blocks(
     assert Operated(replace(job, source=_STREAM)).to_the_end() == whole
 
 
-def test_the_stream_is_opened_anew_while_the_source_blocks(tmp_path: Path) -> None:
+def test_stream_is_reopened_while_the_source_blocks(tmp_path: Path) -> None:
     """What the thread left behind still reads is learned once all the same."""
     source, stop = QuietSource(), threading.Event()
     job = Job("counting", shards=2, source=source, store=tmp_path / "store")

@@ -48,7 +48,7 @@ def run_for(
 
 
 @pytest.mark.parametrize("name", JOBS)
-def test_a_run_resumed_many_times_is_one_that_never_stopped(name: str, tmp_path: Path) -> None:
+def test_repeatedly_resumed_run_matches_an_uninterrupted_run(name: str, tmp_path: Path) -> None:
     whole, _ = run_for(JOBS[name])
     job = replace(JOBS[name], store=tmp_path / "store")
     rng = np.random.default_rng(7)
@@ -80,7 +80,7 @@ def test_a_run_resumes_on_another_number_of_shards(before: int, after: int, tmp_
     assert back["digest"] == run_for(replace(job, store=None))[0]["digest"]
 
 
-def test_an_earlier_checkpoint_may_be_gone_on_from(tmp_path: Path) -> None:
+def test_run_can_resume_from_an_earlier_checkpoint(tmp_path: Path) -> None:
     job = Job("fm", shards=2, store=tmp_path / "store")
     whole, _ = run_for(replace(job, store=None))
     run_for(job, 12)
@@ -94,7 +94,7 @@ def test_an_earlier_checkpoint_may_be_gone_on_from(tmp_path: Path) -> None:
         run_for(job, resume_from=ResumeSpec(999))
 
 
-def test_a_store_may_be_anywhere() -> None:
+def test_run_resumes_from_a_non_local_store() -> None:
     job = Job("fm", shards=2, store="memory://trilith-test-resume")
     whole, _ = run_for(replace(job, store=None))
     run_for(job, 5)
@@ -103,7 +103,7 @@ def test_a_store_may_be_anywhere() -> None:
     assert "resumed at epoch" in encoded[-1]
 
 
-def test_a_store_has_one_writer(tmp_path: Path) -> None:
+def test_store_allows_only_one_writer(tmp_path: Path) -> None:
     plan = plan_of(Job(store=tmp_path / "store"))
     with (
         LocalRun(plan, clock=ManualClock(1), serve=False),
@@ -113,7 +113,7 @@ def test_a_store_has_one_writer(tmp_path: Path) -> None:
     LocalRun(plan, clock=ManualClock(1), serve=False).close()
 
 
-def test_a_job_that_changed_is_told_how(tmp_path: Path) -> None:
+def test_resuming_a_changed_job_reports_the_differences(tmp_path: Path) -> None:
     job = Job("logistic", store=tmp_path / "store")
     run_for(job, 3)
     other = replace(job, kind="fm")
@@ -127,7 +127,7 @@ def test_a_job_that_changed_is_told_how(tmp_path: Path) -> None:
     assert run_for(other)[0]["examples"] == 6_000
 
 
-def test_a_damaged_checkpoint_is_passed_over(tmp_path: Path) -> None:
+def test_corrupt_checkpoint_is_skipped(tmp_path: Path) -> None:
     job = Job("fm", shards=2, store=tmp_path / "store")
     whole, _ = run_for(replace(job, store=None))
     run_for(job, 12)
@@ -140,7 +140,7 @@ def test_a_damaged_checkpoint_is_passed_over(tmp_path: Path) -> None:
     assert found == whole
 
 
-def test_a_store_without_a_whole_checkpoint_is_not_begun_afresh(tmp_path: Path) -> None:
+def test_store_without_an_intact_checkpoint_is_not_reset(tmp_path: Path) -> None:
     job = Job("fm", store=tmp_path / "store")
     run_for(job, 3)
     for file in (tmp_path / "store" / "commits").iterdir():

@@ -75,7 +75,9 @@ def test_a_rollback_equals_a_run_that_never_saw_the_range(name: str, tmp_path: P
 
 
 @pytest.mark.parametrize("between", ["compaction", "resharding", "failover", "pruning"])
-def test_a_rollback_goes_past_what_was_done_since(between: str, tmp_path: Path) -> None:
+def test_rollback_works_across_compaction_resharding_failover_and_pruning(
+    between: str, tmp_path: Path
+) -> None:
     job = Job("counting", shards=2, store=tmp_path / "store", standbys=1)
     clean = Operated(replace(job, store=None, standbys=0), skips=dict(BAD)).to_the_end()
 
@@ -130,7 +132,7 @@ def test_a_replica_that_was_ahead_follows_a_rollback(tmp_path: Path) -> None:
     assert not run.errors
 
 
-def test_a_rollback_can_be_taken_back(tmp_path: Path) -> None:
+def test_rollback_can_be_undone(tmp_path: Path) -> None:
     job = Job("fm", shards=2, store=tmp_path / "store")
     whole = Operated(replace(job, store=None)).to_the_end()
     reports: list[RollbackReport] = []
@@ -148,7 +150,7 @@ def test_a_rollback_can_be_taken_back(tmp_path: Path) -> None:
     assert found == whole
 
 
-def test_a_dry_run_says_what_a_rollback_would_do(tmp_path: Path) -> None:
+def test_dry_run_reports_the_effect_of_a_rollback(tmp_path: Path) -> None:
     job = Job("fm", store=tmp_path / "store")
 
     def dry_run(run: LocalRun) -> RollbackReport:
@@ -175,7 +177,9 @@ def after_it_got_bad(run: LocalRun) -> Checkpoint:
 
 
 @pytest.mark.parametrize("dry_run", [True, False])
-def test_what_a_checkpoint_has_learned_is_not_left_out(dry_run: bool, tmp_path: Path) -> None:
+def test_records_that_the_checkpoint_has_trained_on_cannot_be_skipped(
+    dry_run: bool, tmp_path: Path
+) -> None:
     job = Job("fm", shards=2, store=tmp_path / "store")
 
     chosen: list[tuple[int, Checkpoint]] = []
@@ -199,7 +203,7 @@ def test_what_a_checkpoint_has_learned_is_not_left_out(dry_run: bool, tmp_path: 
 
 
 @pytest.mark.parametrize("dry_run", [True, False])
-def test_a_partition_that_is_not_there_cannot_be_left_out(dry_run: bool, tmp_path: Path) -> None:
+def test_unknown_partition_cannot_be_skipped(dry_run: bool, tmp_path: Path) -> None:
     job = Job("fm", passes=2, records=3_000, store=tmp_path / "store")
 
     def ask(run: LocalRun) -> None:
@@ -215,7 +219,7 @@ def test_a_partition_that_is_not_there_cannot_be_left_out(dry_run: bool, tmp_pat
         raise run.errors[9]
 
 
-def test_what_was_learned_in_an_earlier_pass_is_not_left_out(tmp_path: Path) -> None:
+def test_records_trained_on_in_an_earlier_pass_cannot_be_skipped(tmp_path: Path) -> None:
     job = Job("fm", passes=2, records=3_000, store=tmp_path / "store")
 
     def ask(run: LocalRun) -> None:
@@ -232,7 +236,7 @@ def test_what_was_learned_in_an_earlier_pass_is_not_left_out(tmp_path: Path) -> 
         raise run.errors[18]
 
 
-def test_a_skip_is_taken_back_by_going_back_beyond_it(tmp_path: Path) -> None:
+def test_skip_is_undone_by_rolling_back_before_it(tmp_path: Path) -> None:
     """To a point at which the range had been learned, or from which it is read again."""
     job = Job("counting", shards=2, store=tmp_path / "store")
     whole = Operated(replace(job, store=None)).to_the_end()
@@ -263,7 +267,7 @@ def test_a_skip_is_taken_back_by_going_back_beyond_it(tmp_path: Path) -> None:
     assert run.run.target.status().skips == {}
 
 
-def test_what_was_left_out_may_be_named_again_later(tmp_path: Path) -> None:
+def test_skipped_range_can_be_repeated_in_a_later_rollback(tmp_path: Path) -> None:
     job = Job("counting", shards=2, store=tmp_path / "store")
     more = {"synthetic-1": ((2_800, 2_900),)}
     both = {**BAD, "synthetic-1": (*BAD["synthetic-1"], *more["synthetic-1"])}
@@ -282,7 +286,7 @@ def test_what_was_left_out_may_be_named_again_later(tmp_path: Path) -> None:
     assert run.answers[22].skips == both
 
 
-def test_a_run_that_holds_is_operated_on(tmp_path: Path) -> None:
+def test_rollback_after_the_end_of_the_stream_retrains_to_the_end(tmp_path: Path) -> None:
     """After the end of the stream, a rollback has it read again."""
     job = Job("counting", shards=2, store=tmp_path / "store")
     clean = Operated(replace(job, store=None), skips=dict(BAD)).to_the_end()

@@ -96,14 +96,14 @@ def test_each_weight_is_the_number_of_occurrences(shards: int) -> None:
 
 
 @pytest.mark.parametrize("workers", [2, 3])
-def test_several_workers_learn_every_example_once(workers: int) -> None:
+def test_several_workers_train_on_every_example_once(workers: int) -> None:
     job = Job("counting", shards=2, partitions=5, workers=workers)
     found, progress = weights(job)
     assert found == counted(plan_of(job))
     assert progress.examples == 6_000
 
 
-def test_every_pass_counts() -> None:
+def test_every_pass_is_trained_on() -> None:
     job = Job("counting", passes=3, records=1_000)
     found, progress = weights(job)
     once = counted(plan_of(job))
@@ -112,7 +112,7 @@ def test_every_pass_counts() -> None:
 
 
 @pytest.mark.parametrize("max_examples", [1, 500, 513, 10_000])
-def test_max_examples_bounds_the_positions(max_examples: int) -> None:
+def test_max_examples_limits_the_example_count(max_examples: int) -> None:
     _, progress = finished(Job(max_examples=max_examples))
     assert progress.examples == min(max_examples, 6_000)
 
@@ -127,7 +127,7 @@ def test_quarantined_records_are_counted_and_written(tmp_path: object) -> None:
     assert len(dead.read_text().splitlines()) == 6_000 - progress.examples
 
 
-def test_a_stop_ends_the_run_after_the_batch_at_hand() -> None:
+def test_stop_ends_the_run_after_the_current_batch() -> None:
     stop = threading.Event()
     batches: list[int] = []
 
@@ -146,7 +146,7 @@ def test_a_stop_ends_the_run_after_the_batch_at_hand() -> None:
     assert progress.stopped
 
 
-def test_a_stop_that_came_before_learns_nothing() -> None:
+def test_stop_requested_before_the_run_prevents_training() -> None:
     stop = threading.Event()
     stop.set()
     with LocalRun(plan_of(Job(records=None, passes=9)), clock=ManualClock(), serve=False) as run:
@@ -170,7 +170,7 @@ class Torn:
             yield chunk
 
 
-def test_what_came_before_an_error_is_learned_and_published(tmp_path: Path) -> None:
+def test_records_before_an_error_are_trained_on_and_published(tmp_path: Path) -> None:
     whole = SyntheticClicks(ClickStreamSpec(records=6_000), chunk_rows=100)
     plan = plan_of(Job(source=Torn(whole, 3_000), store=tmp_path / "store"))
     run = LocalRun(plan, clock=SystemClock(), serve=True)
@@ -195,7 +195,7 @@ def _serves(replica: ReplicaProcess, rows: TableDelta) -> bool:
     return is_same and found.unknown == {TABLE: 0}
 
 
-def test_after_an_error_a_run_that_serves_goes_on_serving() -> None:
+def test_serving_continues_after_a_training_error() -> None:
     whole = SyntheticClicks(ClickStreamSpec(records=6_000), chunk_rows=100)
     stop = threading.Event()
     with LocalRun(plan_of(Job(source=Torn(whole, 3_000))), clock=SystemClock(), serve=True) as run:
@@ -208,13 +208,13 @@ def test_after_an_error_a_run_that_serves_goes_on_serving() -> None:
         assert run.progress().examples == 3_000
 
 
-def test_closing_a_run_that_never_ran() -> None:
+def test_unstarted_run_can_be_closed() -> None:
     run = LocalRun(plan_of(Job()), clock=SystemClock(), serve=True)
     run.close()
     run.close()
 
 
-def test_progress_is_told_while_it_goes_on() -> None:
+def test_progress_is_reported_during_the_run() -> None:
     reported: list[RunProgress] = []
     clock = ManualClock()
 
@@ -258,7 +258,7 @@ def test_observers_see_every_position_once() -> None:
         assert all(a[1] == b[0] for a, b in itertools.pairwise(own))
 
 
-def test_progress_says_that_learning_stands_still_until_it_goes_on() -> None:
+def test_progress_reports_a_stall_until_training_resumes() -> None:
     clock, reported = ManualClock(), list[str]()
 
     def hang(*_: object) -> None:

@@ -39,7 +39,7 @@ def store_status(run: LocalRun) -> StoreStatus:
     return status
 
 
-def test_training_goes_on_while_the_store_fails(
+def test_training_continues_during_a_store_outage(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     job = Job("fm", shards=2, store=tmp_path / "store")
@@ -76,7 +76,7 @@ def test_training_goes_on_while_the_store_fails(
     assert again.to_the_end() == whole
 
 
-def test_a_store_that_fails_is_told_of_once_and_tried_again(
+def test_store_failure_is_reported_once_and_retried(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     attempts: list[Any] = []
@@ -125,7 +125,7 @@ def test_a_run_that_has_been_replaced_stops(tmp_path: Path) -> None:
     assert run.run.target.status().state == "failed"
 
 
-def test_epochs_in_which_nothing_happens_are_no_checkpoints(tmp_path: Path) -> None:
+def test_idle_epochs_create_no_checkpoints(tmp_path: Path) -> None:
     job = Job("fm", shards=2, store=tmp_path / "store")
     counts: list[int] = []
 
@@ -150,7 +150,7 @@ def test_epochs_in_which_nothing_happens_are_no_checkpoints(tmp_path: Path) -> N
     assert Operated(job).to_the_end() == whole
 
 
-def test_checkpoints_are_as_far_apart_as_asked_for(
+def test_checkpoints_follow_the_configured_interval(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Epochs every few milliseconds, a checkpoint every 300."""
@@ -187,7 +187,7 @@ def test_checkpoints_are_as_far_apart_as_asked_for(
 
 
 @pytest.mark.parametrize("workers", [1, 2])
-def test_a_checkpoint_is_of_one_moment_between_two_batches(workers: int, tmp_path: Path) -> None:
+def test_checkpoints_are_aligned_at_batch_boundaries(workers: int, tmp_path: Path) -> None:
     """So a job that goes on from it ends in the same bytes as one that was never interrupted."""
     job = Job(
         "fm", shards=4, records=None, batch_size=16, workers=workers,
@@ -212,7 +212,7 @@ def test_a_checkpoint_is_of_one_moment_between_two_batches(workers: int, tmp_pat
         assert (state.positions if state else {}) == manifest.positions
 
 
-def test_the_last_checkpoint_has_all_that_was_counted(
+def test_last_checkpoint_includes_all_counted_examples(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Though the one before it could not wait for the last batch to be counted."""

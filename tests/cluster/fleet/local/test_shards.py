@@ -30,7 +30,7 @@ pytestmark = pytest.mark.system
 
 
 @pytest.mark.parametrize(("before", "after"), [(1, 3), (4, 2)])
-def test_resharding_changes_nothing_of_what_is_learned(
+def test_resharding_does_not_change_the_trained_model(
     before: int, after: int, tmp_path: Path
 ) -> None:
     job = Job("fm", shards=before, ttl_s=5, store=tmp_path / "store", standbys=1)
@@ -80,7 +80,7 @@ def test_a_failover_loses_and_repeats_nothing(kind: str, tmp_path: Path) -> None
     assert isinstance(neither.errors[8], NoStoreError)
 
 
-def test_a_failover_from_the_store_follows_epochs_in_which_nothing_happened(tmp_path: Path) -> None:
+def test_failover_from_the_store_works_after_idle_epochs(tmp_path: Path) -> None:
     """They are not saved, so the shard that is restored stands behind them."""
     job = Job("counting", shards=2, store=tmp_path / "store")
     whole = Operated(replace(job, store=None)).to_the_end()
@@ -115,7 +115,7 @@ def test_a_failover_from_the_store_follows_epochs_in_which_nothing_happened(tmp_
 
 
 @pytest.mark.parametrize("what", ["snapshot", "reshard", "rollback"])
-def test_a_shard_that_lacks_what_others_have_learns_it_though_training_is_paused(
+def test_lagging_shard_catches_up_while_training_is_paused(
     what: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """So that all stand at one position, as these operations need them to."""

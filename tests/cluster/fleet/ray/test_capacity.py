@@ -32,13 +32,13 @@ def rooms(shards: int, processes: int = 2, apart: Apart = "preferred") -> list[P
         ([], 0, "preferred", True),
     ],
 )
-def test_shards_fit_as_ray_places_them(
+def test_capacity_check_matches_ray_placement(
     cpus: list[float], shards: int, apart: Apart, is_enough: bool
 ) -> None:
     assert fits(rooms(shards, apart=apart), [{"CPU": cpu} for cpu in cpus]) == is_enough
 
 
-def test_every_resource_counts() -> None:
+def test_capacity_check_covers_every_resource_type() -> None:
     room = PlacementRequest(
         "s", "shard 2", ResourcesSection(1.0, 100, {"disk": 1.0}), 1, "preferred"
     )
@@ -49,7 +49,7 @@ def test_every_resource_counts() -> None:
         assert not fits([room], [{key: value for key, value in enough.items() if key != name}])
 
 
-def test_only_what_may_come_free_is_waited_for() -> None:
+def test_job_waits_only_for_resources_that_can_become_free() -> None:
     """free, and held by the job itself, of 4 CPU."""
 
     def found(free: float, held: float, *, may_grow: bool = False) -> str | None:
@@ -63,7 +63,7 @@ def test_only_what_may_come_free_is_waited_for() -> None:
     assert "autoscaler" in (found(1.0, 3.0, may_grow=True) or "")
 
 
-def test_machines_that_somebody_started_do_not_grow() -> None:
+def test_manually_started_cluster_does_not_count_as_autoscaling() -> None:
     by_hand = {"active_nodes": {"node_9f3a": 1, "node_77": 1}, "pending_nodes": []}
     assert not scales({"autoscaler_report": by_hand})
     assert not scales({"load_metrics_report": {}})
@@ -84,7 +84,9 @@ def test_machines_that_somebody_started_do_not_grow() -> None:
         ({"a": 2.0, "b": 3.0}, "required", []),
     ],
 )
-def test_a_new_run_lacks_what_no_machine_has_left(cpus, apart: Apart, missing: list[str]) -> None:
+def test_placements_that_fit_on_no_machine_are_reported_as_missing(
+    cpus, apart: Apart, missing: list[str]
+) -> None:
     wanted = [
         *rooms(1, apart=apart),
         PlacementRequest("w", "workers", ResourcesSection(2.0), 1, "preferred"),

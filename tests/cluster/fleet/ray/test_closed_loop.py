@@ -75,7 +75,7 @@ def drawn(monkeypatch: pytest.MonkeyPatch) -> list[DataAccess]:
 
 
 @pytest.mark.system
-def test_every_impression_is_learned_once(
+def test_every_impression_is_trained_on_once(
     cluster: Cluster,
     tmp_path: Path,
     monkeypatch: pytest.MonkeyPatch,

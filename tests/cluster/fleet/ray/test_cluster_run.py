@@ -101,7 +101,7 @@ def ray(monkeypatch: pytest.MonkeyPatch) -> Cluster:
     return Cluster(monkeypatch)
 
 
-def test_a_job_without_news_is_polled_less_often(ray) -> None:
+def test_unchanged_job_is_polled_less_often(ray) -> None:
     counts, waits = [5] * 10 + [6], []
     ray.glances = [JobPoll("first", None, (), SimpleNamespace(examples=n)) for n in counts]
     stop = SimpleNamespace(is_set=lambda: not ray.glances, wait=waits.append)
@@ -110,7 +110,7 @@ def test_a_job_without_news_is_polled_less_often(ray) -> None:
 
 
 @pytest.mark.parametrize("has_head", [True, False])
-def test_serve_waits_for_a_silent_coordinator_until_it_is_stopped(ray, has_head) -> None:
+def test_serve_waits_for_an_unresponsive_coordinator_until_stopped(ray, has_head) -> None:
     with ray.running() as run:
         ray.has_head = has_head
         assert run.follow(ray, print, hold=True) == RUNNING
@@ -121,7 +121,7 @@ def test_serve_waits_for_a_silent_coordinator_until_it_is_stopped(ray, has_head)
 
 @pytest.mark.parametrize("has_head", [True, False])
 @pytest.mark.parametrize("state", [SERVING, None])
-def test_train_gives_up_a_silent_coordinator_and_leaves_the_replicas(ray, state, has_head):
+def test_train_gives_up_on_an_unresponsive_coordinator_and_keeps_replicas(ray, state, has_head):
     ray.states, ray.has_head = [NOT_READY, state], has_head
     with pytest.raises(RunError, match="has not responded for 180 s"), ray.running() as run:
         run.follow(ray, print)
@@ -136,7 +136,7 @@ def test_a_job_without_replicas_is_ended_with_the_command_that_started_it(ray) -
     assert ray.is_ended
 
 
-def test_replicas_outlive_a_coordinator_that_is_gone_for_good(ray) -> None:
+def test_replicas_outlive_a_permanently_lost_coordinator(ray) -> None:
     ray.has_coordinator = False
     with pytest.raises(RunError, match="is gone"), ray.running() as run:
         run.follow(ray, print, hold=True)
@@ -152,7 +152,7 @@ def test_replicas_outlive_a_successor_that_fails_to_start(ray, before, is_attach
     assert not ray.is_ended
 
 
-def test_a_job_that_never_began_leaves_nothing(ray) -> None:
+def test_job_that_never_started_is_cleaned_up(ray) -> None:
     ray.glances, ray.states = [FAILED_TO_START], [NOT_READY, None]
     with pytest.raises(RuntimeError, match="a defect"), ray.running() as run:
         run.follow(ray, print, hold=True)
@@ -165,7 +165,7 @@ def test_replicas_outlive_an_error_in_the_command(ray) -> None:
     assert not ray.is_ended
 
 
-def test_a_stop_ends_the_replicas_even_if_the_coordinator_is_silent(ray) -> None:
+def test_stop_ends_the_replicas_even_if_the_coordinator_is_unresponsive(ray) -> None:
     ray.glances = []
     with pytest.raises(UnsavedError), ray.running() as run:
         run.finish()
@@ -173,7 +173,7 @@ def test_a_stop_ends_the_replicas_even_if_the_coordinator_is_silent(ray) -> None
 
 
 @pytest.mark.parametrize(("number", "is_ended"), [(signal.SIGHUP, False), (signal.SIGTERM, True)])
-def test_a_lost_terminal_is_no_order_to_stop(
+def test_losing_the_terminal_does_not_stop_the_job(
     ray, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, number, is_ended
 ) -> None:
     @contextmanager

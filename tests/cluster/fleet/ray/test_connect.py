@@ -38,18 +38,18 @@ def ray_children() -> set[int]:
 
 
 @pytest.mark.parametrize("scheme", ["", "ray://"])
-def test_an_address_where_nobody_listens(scheme: str) -> None:
+def test_refused_connection_is_reported(scheme: str) -> None:
     assert "Connection refused" in rejection(scheme + rejecting())
 
 
-def test_an_address_where_nobody_speaks() -> None:
+def test_unresponsive_address_times_out() -> None:
     with socket.create_server(("127.0.0.1", 0)) as silent:
         said = rejection(f"127.0.0.1:{silent.getsockname()[1]}", deadline_s=1.0)
     assert "no response in 1 s; the service at that address is not Ray, or it is stuck" in said
 
 
 @pytest.mark.parametrize(("scheme", "said"), [("", "not the head"), ("ray://", "without ray://")])
-def test_an_address_where_something_else_listens(scheme: str, said: str) -> None:
+def test_non_ray_service_at_the_address_is_reported(scheme: str, said: str) -> None:
     server = grpc.server(ThreadPoolExecutor(1))
     port = server.add_insecure_port("127.0.0.1:0")
     server.start()
@@ -60,22 +60,24 @@ def test_an_address_where_something_else_listens(scheme: str, said: str) -> None
 
 
 @pytest.mark.parametrize("address", ["nonsense", "host:", ":6379", "host:port"])
-def test_what_is_no_address(address: str) -> None:
+def test_malformed_address_is_rejected(address: str) -> None:
     assert "use auto, HOST:PORT or ray://HOST:PORT" in rejection(address)
 
 
-def test_a_machine_of_no_cluster(monkeypatch: pytest.MonkeyPatch, tmp_path: object) -> None:
+def test_auto_address_fails_without_a_local_cluster(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: object
+) -> None:
     monkeypatch.delenv("RAY_ADDRESS", raising=False)
     monkeypatch.setenv("RAY_TMPDIR", str(tmp_path))
     assert "no cluster runs on this machine, and RAY_ADDRESS is not set" in rejection("auto")
 
 
-def test_auto_is_where_the_environment_says(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_auto_address_uses_the_ray_address_variable(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("RAY_ADDRESS", rejecting())
     assert rejecting() in rejection("auto")
 
 
-def test_where_ray_goes_in_place_of_loopback(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_loopback_address_rewritten_by_ray_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
     """It would try for minutes."""
     monkeypatch.setattr("ray._private.services.resolve_ip_for_localhost", lambda _: "127.0.0.2")
     with socket.create_server(("127.0.0.1", 0)) as elsewhere, socket.socket() as unheard:

@@ -49,7 +49,7 @@ def coordinator(monkeypatch: pytest.MonkeyPatch) -> Coordinator:
     return Coordinator(monkeypatch)
 
 
-def test_one_that_gives_no_sign_of_life_for_five_seconds_is_ended_the_next_after_ten(
+def test_unresponsive_coordinator_is_killed_after_5_then_10_seconds(
     coordinator: Coordinator,
 ) -> None:
     reports = ActorCoordination("job", ManualClock(), 5.0)
@@ -63,7 +63,7 @@ def test_one_that_gives_no_sign_of_life_for_five_seconds_is_ended_the_next_after
         assert coordinator.ended == [coordinator_name("job")]
 
 
-def test_one_that_is_busy_starting_or_has_been_replaced_is_left_alone(
+def test_busy_starting_or_replaced_coordinator_is_not_killed(
     coordinator: Coordinator,
 ) -> None:
     reports = ActorCoordination("job", ManualClock(), 5.0)

@@ -17,7 +17,7 @@ from trilith.cluster.fleet.ray.events_place import latest
         ({"b": 5.0, "here": 5.0, "c": 5.0}, "here"),
     ],
 )
-def test_the_streams_that_were_written_last_are_gone_on_with(
+def test_most_recently_written_streams_are_resumed(
     written_s: dict[str, float | None], chosen: str | None
 ) -> None:
     assert latest(written_s, "here") == chosen

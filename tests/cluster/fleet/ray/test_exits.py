@@ -25,7 +25,9 @@ PROCESS = ActorProcess(NODE["NodeID"], 7)
         (None, False, "ml-1 (192.0.2.1) has left the cluster"),
     ],
 )
-def test_the_cause_is_reported_once_ray_has_recorded_it(monkeypatch, kind, is_alive, cause) -> None:
+def test_exit_cause_is_reported_once_ray_has_recorded_it(
+    monkeypatch, kind, is_alive, cause
+) -> None:
     node, records, said = dict(NODE), {PROCESS._replace(node_id="other"): ("USER_ERROR", "")}, []
     monkeypatch.setattr(ray, "nodes", lambda: [node])
     monkeypatch.setattr(exits, "recorded_exits", lambda: records)
@@ -44,7 +46,7 @@ def test_the_cause_is_reported_once_ray_has_recorded_it(monkeypatch, kind, is_al
 
 
 @pytest.mark.parametrize("hang_s", [5.0, 30.0, 600.0])
-def test_a_silent_process_is_killed_only_after_the_hang_timeout(monkeypatch, hang_s) -> None:
+def test_unresponsive_process_is_killed_only_after_the_hang_timeout(monkeypatch, hang_s) -> None:
     killed, said = [], []
     monkeypatch.setattr(watch, "is_current_process", lambda: True)
     monkeypatch.setattr(watch, "_has_responded", lambda _: False)

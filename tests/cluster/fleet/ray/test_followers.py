@@ -6,7 +6,7 @@ from trilith.base.clock import ManualClock
 from trilith.cluster.fleet.ray.followers import Followers
 
 
-def test_who_looks_again_has_read_of_the_end() -> None:
+def test_follower_has_seen_the_end_only_after_polling_again() -> None:
     followers = Followers(ManualClock())
     for who in ("asks", "follows"):
         followers.record(who, ended=False)
@@ -16,7 +16,7 @@ def test_who_looks_again_has_read_of_the_end() -> None:
     assert followers.are_reported(but="asks")
 
 
-def test_nobody_waits_for_who_has_gone() -> None:
+def test_vanished_follower_is_not_waited_for() -> None:
     clock = ManualClock()
     followers = Followers(clock)
     followers.record("killed", ended=False)

@@ -22,7 +22,7 @@ def listening(port: int = 0) -> socket.socket:
     return listener
 
 
-def test_a_head_that_is_gone_is_told_of_and_ends_the_command() -> None:
+def test_lost_head_node_is_reported_and_ends_the_command() -> None:
     said: list[str] = []
     ended = threading.Event()
     listener = listening()
@@ -47,7 +47,7 @@ def test_the_command_waits_for_the_head_almost_as_long_as_ray(
     assert "has not responded for 0.75 s" in said[-1]
 
 
-def test_a_head_that_answers_is_not_spoken_of() -> None:
+def test_responsive_head_node_causes_no_warning() -> None:
     said: list[str] = []
     accepted = threading.Event()
     with listening() as listener:

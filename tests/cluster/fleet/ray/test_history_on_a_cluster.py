@@ -32,7 +32,9 @@ MIDDLE = "2023-11-15T00:43:20"
 
 @pytest.mark.system
 @pytest.mark.timeout(300)
-def test_each_event_is_learned_once_in_history_or_live(cluster: Cluster, tmp_path: Path) -> None:
+def test_each_event_is_trained_on_once_from_history_or_the_live_stream(
+    cluster: Cluster, tmp_path: Path
+) -> None:
     once, again = tmp_path / "once", tmp_path / "again"
     for folder in (once, again):
         folder.mkdir()

@@ -140,7 +140,7 @@ def test_an_actor_of_another_release_is_found_without_a_traceback(
         assert logged == []
 
 
-def test_errors_of_another_process_come_out_as_they_were(cluster: Cluster) -> None:
+def test_remote_errors_are_reraised_unchanged(cluster: Cluster) -> None:
     with connected(cluster.address):
         import ray
 
@@ -159,7 +159,7 @@ def test_errors_of_another_process_come_out_as_they_were(cluster: Cluster) -> No
             call("shard-0.0", None, "reject", TIMEOUT_S)
 
 
-def test_an_actor_that_is_asked_for_again_and_again_takes_no_memory(cluster: Cluster) -> None:
+def test_repeated_actor_lookups_do_not_leak_memory(cluster: Cluster) -> None:
     """As one is whose process is starting again: ten times a second."""
     with connected(cluster.address):
         import ray
@@ -191,7 +191,7 @@ def small(folder: Path, spread: ProcessCounts, **changes: Any) -> JobText:
 
 
 @pytest.mark.quick
-def test_one_worker_and_one_shard_end_where_one_process_does(
+def test_one_worker_and_one_shard_match_a_single_process_run(
     cluster: Cluster, tmp_path: Path
 ) -> None:
     """Over a base, which every process reads by itself, and with features that changed since the job began."""
@@ -250,7 +250,7 @@ def test_a_cluster_learns_from_pair_counts(cluster: Cluster, tmp_path: Path) -> 
     assert mean_error(job) < 0.2
 
 
-def test_a_shard_that_dies_as_the_job_ends_is_trained_to_the_end_again(
+def test_shard_that_dies_as_the_job_ends_is_retrained_to_the_end(
     cluster: Cluster, tmp_path: Path
 ) -> None:
     """The job has no checkpoint yet, so the shard comes back empty."""
@@ -333,7 +333,7 @@ def test_a_saved_model_is_served_with_its_own_predictions(
     assert trilith.load(tmp_path).predict(rows) == pytest.approx(model.predict(rows), abs=1e-6)
 
 
-def test_a_replay_with_delayed_labels_ends_where_one_process_does(cluster, tmp_path):
+def test_replay_with_delayed_labels_matches_a_single_process_run(cluster, tmp_path):
     """Half the records carry statistics: packed for the cluster, and in separate columns for the process."""
     label = {"column": "click", "delay": "2s"}
     sections = {"label": label, "statistics": "auto", "train": IN_BATCHES}
@@ -371,7 +371,7 @@ def test_a_replay_with_delayed_labels_is_as_good_with_several_workers(cluster, t
     assert progress.log_loss == pytest.approx(expected.log_loss, rel=0.05)
 
 
-def test_data_that_cannot_be_learned_from_ends_the_job_and_leaves_nothing_behind(
+def test_unusable_data_ends_the_job_and_releases_its_resources(
     cluster: Cluster, tmp_path: Path
 ) -> None:
     job = small(tmp_path, ProcessCounts(shards=1, workers=2), label={"column": "user_id"})
@@ -477,7 +477,7 @@ def test_a_job_outlives_its_driver_can_be_attached_to_and_stopped(
     assert counts(str(tmp_path / "kept"), job)
 
 
-def test_a_cluster_that_is_too_small_says_what_is_missing(cluster: Cluster, tmp_path: Path) -> None:
+def test_undersized_cluster_reports_the_missing_resources(cluster: Cluster, tmp_path: Path) -> None:
     section = {
         "start_timeout": "1s",
         "standby_apart": "required",
@@ -495,7 +495,7 @@ def test_a_cluster_that_is_too_small_says_what_is_missing(cluster: Cluster, tmp_
     assert "ray start --head --num-cpus=11" in said  # 4 + 2 × 3, and the coordinator's 0.1
 
 
-def test_the_coordinator_gets_its_room_before_the_others_fill_this_machine(
+def test_coordinator_is_placed_before_other_processes_fill_this_machine(
     cluster: Cluster, tmp_path: Path
 ) -> None:
     """Each of three processes needs all CPUs of a machine. They used to get them, and the coordinator waited for ever."""
@@ -546,7 +546,7 @@ def test_the_coordinator_starts_on_another_machine_if_this_one_is_full(
         assert start() != here
 
 
-def test_machines_that_cannot_take_part_are_named(
+def test_machines_that_cannot_join_the_job_are_reported(
     cluster: Cluster, shared_folder: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     altered = tmp_path / "altered"
@@ -583,12 +583,12 @@ def test_machines_that_cannot_take_part_are_named(
     assert "finds nothing at dir://kept" in said["lonely"]
 
 
-def test_what_cannot_run_on_a_cluster_is_rejected_before_anything(tmp_path: Path) -> None:
+def test_job_that_cannot_run_on_a_cluster_is_rejected_before_startup(tmp_path: Path) -> None:
     with pytest.raises(JobFileError, match="add store"):
         JobText.read(write_job(tmp_path), spread=ProcessCounts())
 
 
-def test_numbers_of_processes_need_a_cluster(tmp_path: Path) -> None:
+def test_process_count_options_require_a_cluster(tmp_path: Path) -> None:
     for command, *options in (("train", "--shards", "2"), ("serve", "--replace")):
         result = CliRunner().invoke(app, [command, str(write_job(tmp_path)), *options])
         assert result.exit_code == 2

@@ -33,7 +33,7 @@ def fleet_of(monkeypatch, workers=1):
     return ray_fleet.RayFleet("job", plan, factory, Mock(), Mock(), print)
 
 
-def test_a_shard_gets_the_memory_share_of_the_number_of_shards_that_it_loads(monkeypatch):
+def test_shard_memory_share_follows_the_shard_count_being_loaded(monkeypatch):
     fleet = fleet_of(monkeypatch)
     fleet.resize(4, 1.0)
     fleet.resize(2, 1.0)

@@ -32,7 +32,9 @@ def shipped(folder: Path, *, spread: ProcessCounts | None = None, **changes: Any
     return JobText.read(file, spread=spread or ProcessCounts(), **options)
 
 
-def test_the_plan_is_the_same_elsewhere(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_shipped_job_resolves_to_the_same_plan_in_another_environment(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setenv("WHERE", "there")
     job = shipped(tmp_path, spread=ProcessCounts(shards=3))
     here = job.config()
@@ -47,7 +49,7 @@ def test_the_plan_is_the_same_elsewhere(tmp_path: Path, monkeypatch: pytest.Monk
     assert len(job.plan().source.partitions()) > 0
 
 
-def test_a_store_that_is_given_is_found_from_anywhere(
+def test_explicit_store_is_found_from_any_directory(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(tmp_path)
@@ -62,7 +64,7 @@ def test_a_store_that_is_given_is_found_from_anywhere(
     ("section", "requested", "serve", "replicas"),
     [(None, None, False, 0), (None, None, True, 1), (3, None, False, 3), (3, 1, True, 1)],
 )
-def test_replicas_are_those_asked_for(
+def test_replicas_match_the_requested_count(
     tmp_path: Path, section: int | None, requested: int | None, serve: bool, replicas: int
 ) -> None:
     job = shipped(
@@ -76,7 +78,9 @@ def test_replicas_are_those_asked_for(
     assert len(plan.serve.servers) == replicas
 
 
-def test_what_makes_another_job(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_changed_options_or_job_file_count_as_a_different_job(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     job = shipped(tmp_path)
     assert job.difference(shipped(tmp_path)) is None
     said = job.difference(shipped(tmp_path, spread=ProcessCounts(shards=2)))
@@ -89,7 +93,7 @@ def test_what_makes_another_job(tmp_path: Path, monkeypatch: pytest.MonkeyPatch)
     assert "its job file differs" in said
 
 
-def test_names_say_whose_they_are() -> None:
+def test_actor_names_identify_their_job() -> None:
     for name in (coordinator_name("a"), shard_group_name("a", 3), member_name("a", "shard-3.1")):
         assert belongs_to("a", name)
         assert not belongs_to("b", name)
@@ -98,7 +102,7 @@ def test_names_say_whose_they_are() -> None:
 
 
 @pytest.mark.parametrize("later", [0, 12])
-def test_names_of_replicas_and_their_rooms_are_read_as_written(later: int) -> None:
+def test_replica_and_placement_group_names_round_trip(later: int) -> None:
     actor, room = replica_name("a", 3, later), replica_group_name("a", later)
     assert (replica_named("a", actor), first_replica_in("a", room)) == ((3, later), later)
     assert (replica_named("a", room), first_replica_in("a", actor)) == (None, None)

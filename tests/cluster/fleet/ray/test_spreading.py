@@ -90,7 +90,9 @@ class Ray:
 
 
 @pytest.mark.parametrize(("parts", "machines"), [(2, 2), (2, 4), (3, 3), (4, 2), (1, 2)])
-def test_the_copies_of_each_part_are_apart(monkeypatch, parts: int, machines: int) -> None:
+def test_copies_of_each_part_are_on_different_machines(
+    monkeypatch, parts: int, machines: int
+) -> None:
     ray = Ray(monkeypatch, **{f"m{number}": (8, 0) for number in range(machines)})
     ray.start(replace(PLAN, replicas=2 * parts), parts)
     nodes = ray.nodes("replicas")
@@ -109,7 +111,7 @@ def test_added_copies_avoid_the_machines_of_their_part(monkeypatch) -> None:
 
 @pytest.mark.parametrize("apart", ["preferred", "required"])
 @pytest.mark.parametrize(("cpus", "standbys"), [(3, 0), (4, 1), (16, 0), (16, 1)])
-def test_copies_are_apart_if_machines_join_one_by_one(monkeypatch, apart, cpus, standbys) -> None:
+def test_copies_are_spread_if_machines_join_one_by_one(monkeypatch, apart, cpus, standbys) -> None:
     ray = Ray(monkeypatch, head=(0.4, 0), a=(cpus, 4), b=(cpus, 12))
     ray.start(replace(PLAN, standbys=standbys, replicas_apart=apart))
     assert sorted(ray.nodes("replicas")) == ["a", "b"]
@@ -117,7 +119,7 @@ def test_copies_are_apart_if_machines_join_one_by_one(monkeypatch, apart, cpus, 
     assert ray.elapsed_s < 14
 
 
-def test_a_machine_that_joined_earlier_in_the_start_announces_others(monkeypatch) -> None:
+def test_placement_waits_for_more_machines_if_one_joined_during_startup(monkeypatch) -> None:
     ray = Ray(monkeypatch, head=(0, 0), a=(16, 0), b=(16, 5))
     ray.start(machines_before=1)
     assert sorted(ray.nodes("replicas")) == ["a", "b"]
@@ -131,7 +133,7 @@ def test_one_machine_takes_all_copies_after_a_bounded_wait(monkeypatch, joins_s,
 
 
 @pytest.mark.parametrize(("small", "large", "worker", "machines"), [(2, 3, 2, 2), (3, 4, 4, 1)])
-def test_replicas_are_apart_unless_a_large_process_then_fits_nowhere(
+def test_replicas_are_spread_unless_a_large_process_would_not_fit(
     monkeypatch, small, large, worker, machines
 ) -> None:
     ray = Ray(monkeypatch, a=(small, 0), b=(large, 0))

@@ -80,7 +80,7 @@ def pids(log: Path) -> list[int]:
 
 
 @pytest.mark.usefixtures("_cpus_are_reserved")
-def test_tasks_write_the_same_bytes_in_other_processes_although_one_is_killed(
+def test_remote_tasks_write_the_same_bytes_even_if_one_is_killed(
     tmp_path: Path,
 ) -> None:
     here, there = open_location(str(tmp_path / "here")), open_location(str(tmp_path / "there"))

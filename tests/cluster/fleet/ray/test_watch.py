@@ -46,7 +46,7 @@ class SilentAtFirst:
         threading.Event().wait()
 
 
-def test_a_process_that_never_says_who_it_is_is_replaced(
+def test_process_that_never_identifies_itself_is_replaced(
     cluster: Cluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     import ray
@@ -78,7 +78,7 @@ def test_a_process_that_never_says_who_it_is_is_replaced(
         ray.shutdown()
 
 
-def test_a_process_that_hung_before_anybody_watched_is_replaced_as_soon_as_another(
+def test_process_hung_before_watching_began_is_replaced_without_extra_delay(
     cluster: Cluster, tmp_path: Path
 ) -> None:
     import ray
